@@ -254,6 +254,12 @@ pub const SNAPSHOT_BYTES_PER_SECOND: u64 = 8 * MIB;
 /// compaction still work.
 pub const BALLAST_BYTES: u64 = 32 * MIB;
 
+/// Returns the free space below which a file system of this size has the condition `card-full`. The
+/// kubelet starts evicting pods at a twentieth.
+pub fn nearly_full_below(capacity: u64) -> u64 {
+    (capacity / 10).min(4 << 30)
+}
+
 /// The free space below which puts are rejected. The rest is reserved for deletes and compaction.
 pub const SPACE_LOW_BYTES: u64 = 32 * MIB;
 

@@ -34,9 +34,6 @@ pub struct Timings {
     /// Time that is added to every fence. Zero in a release; a test uses it to keep a fence from
     /// expiring on a slow machine.
     pub fence_extension: Duration,
-    /// The time that the kubelet gets to delete unused images from a nearly full card. It checks
-    /// every five minutes, and spares an image for its first two.
-    pub image_collection: Duration,
     /// The number of slots that the log preallocates.
     pub wal_slots_min: usize,
     /// The size of the ballast file.
@@ -63,7 +60,6 @@ impl Timings {
             clock_settle: Duration::from_mins(15),
             task_failure_timeout: Duration::from_mins(2),
             fence_extension: Duration::ZERO,
-            image_collection: Duration::from_mins(8),
             wal_slots_min: limits::WAL_SLOTS_MIN,
             ballast_bytes: limits::BALLAST_BYTES,
             key_rounds: 600_000,
@@ -116,7 +112,6 @@ impl Timings {
             clock_settle: seconds("CLOCK_SETTLE", base.clock_settle),
             task_failure_timeout: seconds("DUTY", base.task_failure_timeout),
             fence_extension: seconds("FENCE_EXTENSION", base.fence_extension),
-            image_collection: seconds("IMAGE_COLLECTION", base.image_collection),
             support_clock: Some(seconds("SUPPORT_CLOCK", Duration::ZERO).as_secs().cast_signed()),
             ..base
         }

@@ -34,7 +34,7 @@ use std::fmt;
 use std::ops::RangeInclusive;
 
 /// The oldest release with which a board of this release works.
-pub const OLDEST_PEER: ReleaseNumber = ReleaseNumber([0, 11, 0]);
+pub const OLDEST_PEER: ReleaseNumber = ReleaseNumber([0, 12, 0]);
 
 /// The fix for two boards whose releases are incompatible. It is the same on both of them.
 pub const INCOMPATIBLE_FIX: &str = "install the package of the newer release on every board that \
@@ -193,8 +193,8 @@ mod tests {
     }
 
     #[test]
-    fn oldest_peer_is_an_earlier_release() {
-        assert!(OLDEST_PEER < ReleaseNumber::parse(THIS.name).unwrap());
+    fn oldest_peer_is_no_later_release() {
+        assert!(OLDEST_PEER <= ReleaseNumber::parse(THIS.name).unwrap());
     }
 
     #[test]

@@ -1,13 +1,11 @@
 //! The space that copies of volumes may take on a card which the kubelet also uses.
 //!
 //! All copies on a card share one limit, and leave a reserve free. Unused images fill a card until
-//! [`IMAGE_COLLECTION_PERCENT`] are left. The reserve is smaller, so a copy makes the kubelet
-//! delete those images. It is larger than the share up to which the kubelet evicts pods, which
+//! about 15 % are left, where the kubelet deletes them. The reserve is smaller, so such a card
+//! still accepts backups. It is larger than the share up to which the kubelet evicts pods, which
 //! `kubelet_defaults` lowers to 7 %.
 
-/// The share of free space below which the kubelet deletes unused images. This follows from
-/// `ImageGCHighThresholdPercent` in Kubernetes' `pkg/kubelet/apis/config/v1beta1/defaults.go`.
-const IMAGE_COLLECTION_PERCENT: u64 = 16;
+use k3s_server_base::limits::nearly_full_below;
 
 /// The share of free space below which the kubelet evicts pods; see `EvictionHard` in K3s'
 /// `pkg/daemons/agent/agent.go`.
@@ -72,15 +70,15 @@ impl CardSpace {
         self.percent(RESERVE_PERCENT).saturating_add(added).saturating_sub(self.free)
     }
 
-    /// Returns whether the kubelet deletes unused images at this level.
-    pub const fn is_low(self) -> bool {
-        self.free < self.percent(IMAGE_COLLECTION_PERCENT)
+    /// Returns the bytes that have to be freed before `added` ones fit within both bounds.
+    pub fn lacking(self, added: u64) -> u64 {
+        self.lacking_in_limit(added).max(self.lacking_on_card(added))
     }
 
-    /// Returns the bytes that have to be taken to make the kubelet delete unused images.
-    pub const fn until_image_collection(self) -> u64 {
-        self.free
-            .saturating_sub(self.percent(u64::midpoint(IMAGE_COLLECTION_PERCENT, RESERVE_PERCENT)))
+    /// Returns the bytes by which the copies exceed their limit, or the card is nearly full.
+    pub fn overuse(self) -> u64 {
+        let above_limit = self.copies.saturating_sub(self.limit());
+        above_limit.max(nearly_full_below(self.capacity).saturating_sub(self.free))
     }
 
     /// Returns the bytes that one pruning may rewrite. It may do so at any level, because it then
@@ -96,12 +94,6 @@ impl CardSpace {
     pub fn is_too_full_to_repack(self) -> bool {
         self.repack_allowance() < REPACK_MIN
     }
-}
-
-/// Returns the space with which a backup that is expected to add `bytes` should begin. Its files
-/// may change again before it has read them.
-pub const fn with_margin(bytes: u64) -> u64 {
-    bytes.saturating_add(bytes / 4)
 }
 
 #[cfg(test)]

@@ -198,11 +198,7 @@ fn finish_backup(
     if let Some(bytes) = result.measured_bytes {
         if let Some(request) = record.request.as_mut().filter(|it| Some(it.id) == job.request) {
             request.starts = 1;
-            request.progress = format!(
-                "waiting until {} has freed {}; on a nearly full card, that takes ten minutes",
-                task.target,
-                size(bytes)
-            );
+            request.progress = format!("waiting until {} has freed {}", task.target, size(bytes));
         }
         return;
     }

@@ -32,7 +32,8 @@
 //!
 //! - A generation is deleted only after restic has found its repository whole, with a newer one in
 //!   it. A damaged repository gets no generation, and loses none.
-//! - All copies on a card share one limit. No generation that nothing continues is deleted for it.
+//! - All copies on a card share one limit. It leaves each volume two days of history, and
+//!   deletes a last generation only if its claim was deleted on its first day.
 //! - A generation is the state of all files at one instant, unless it is marked as unverified. An
 //!   unverified one is restored only by its number, and displaces no consistent one.
 //! - Repositories and directories describe themselves. Surveys rebuild the records from them.
@@ -43,7 +44,7 @@
 //! - A command stops an app only after the boards that it has reserved have ended their jobs.
 //! - Only a request of the operator restores or moves a volume. No file of a volume is overwritten.
 //! - No reclaim policy is changed, and nothing in Kubernetes waits for a last copy.
-//! - Only the operator deletes a directory, or a copy that nothing in its place continues.
+//! - Only the operator deletes a directory, or any other copy that nothing in its place continues.
 
 pub mod card_space;
 pub mod failure;

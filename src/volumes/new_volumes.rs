@@ -1,10 +1,10 @@
 //! Decides on the further copies of a new volume. Every function is pure.
 //!
 //! A volume's first copy often holds an empty database, so further ones follow in its first hours.
-//! A CI system makes a new volume for each run, and only the operator deletes its last generation.
-//! So these copies, and a new volume's last one, share an allowance.
+//! Many new volumes belong to an app that is only tried, or to one run of a CI system. So these
+//! copies take no other volume's history, and `budget` deletes them first once their claim is gone.
 
-use crate::records::{BackupTarget, DirectoryState, Repository, VolumeRecord};
+use crate::records::{DirectoryState, Repository, VolumeRecord};
 use crate::state::{Volume, VolumeClusterState};
 
 /// The age in seconds up to which a volume counts as new.
@@ -16,62 +16,46 @@ const EARLY_DELAY_MIN: i64 = 10 * 60;
 /// The age in seconds up to which a copy is followed by an early one.
 const EARLY_UNTIL: i64 = 3 * 3_600;
 
-/// The allowance is one of this many parts of the smallest limit of a card.
-const ALLOWANCE_DIVISOR: u64 = 10;
-
-/// The allowance until a server has measured its card.
-const ALLOWANCE_DEFAULT: u64 = 1 << 30;
-
 fn created_at(state: &VolumeClusterState, volume: &Volume) -> i64 {
     state.record(&volume.name).created_at.unwrap_or(volume.created_at)
 }
 
-/// Returns whether a volume may get more copies than its schedule has.
-pub fn may_get_further_copies(state: &VolumeClusterState, volume: &Volume) -> bool {
-    if state.now - created_at(state, volume) >= NEW_FOR {
-        return true;
-    }
-
-    let cards = state.cards.iter();
-    let cards = cards.filter(|(name, _)| state.has_target(&BackupTarget::Server((*name).clone())));
-    let limit = cards.map(|(_, card)| card.limit).min();
-    let allowance = limit.map_or(ALLOWANCE_DEFAULT, |limit| limit / ALLOWANCE_DIVISOR);
-
-    let mut sizes = Vec::new();
-    let mut sizes_in_namespace = Vec::new();
-    for (name, (record, _)) in &state.records {
-        let is_deleted = !state.gets_new_copies(name) || state.awaits_last_copy(name);
-        if !is_deleted || !is_short_lived(record) {
-            continue;
-        }
-        sizes.push(copied_bytes(record));
-        if record.claim.split('/').next() == Some(volume.namespace()) {
-            sizes_in_namespace.push(copied_bytes(record));
-        }
-    }
-    // A CI system in one namespace leaves the other half to the owner's new apps.
-    counted_bytes(&sizes) < allowance && counted_bytes(&sizes_in_namespace) < allowance / 2
+/// Returns whether a volume is less than a day old.
+pub fn is_new(state: &VolumeClusterState, volume: &Volume) -> bool {
+    is_first_day(state.now - created_at(state, volume))
 }
 
-/// Returns the sum without the largest volume, because one app that the owner has tried and deleted
-/// must not cost every later one its copies.
-fn counted_bytes(sizes: &[u64]) -> u64 {
-    sizes.iter().sum::<u64>() - sizes.iter().max().unwrap_or(&0)
+fn is_first_day(age: i64) -> bool {
+    // The clock of the store may be behind that of the API server.
+    (-EARLY_DELAY_MIN..NEW_FOR).contains(&age)
+}
+
+/// Notes in a record whether its volume is gone before it is a day old. The copies alone cannot
+/// show that, because a volume may have lived for months without a further one.
+pub fn note_deletion(state: &VolumeClusterState, name: &str, record: &mut VolumeRecord) {
+    if state.volumes.contains_key(name) {
+        record.was_deleted_while_new = false;
+    } else if record.created_at.is_some_and(|created_at| is_first_day(state.now - created_at)) {
+        record.was_deleted_while_new = true;
+    }
+}
+
+/// Returns whether a volume is gone, and its claim is known to have been deleted on its first day.
+pub fn was_deleted_on_first_day(state: &VolumeClusterState, name: &str) -> bool {
+    let record = state.record(name);
+    let last_copy = record.last_copy.as_ref().zip(record.created_at);
+    let had_last_copy_while_new =
+        last_copy.is_some_and(|(copy, created_at)| is_first_day(copy.started_at - created_at));
+
+    !state.volumes.contains_key(name)
+        && is_short_lived(record)
+        && (record.was_deleted_while_new || had_last_copy_while_new)
 }
 
 /// Returns whether a volume got its latest copy while it was new.
 pub fn is_short_lived(record: &VolumeRecord) -> bool {
     let times = record.last_generation().zip(record.created_at);
     times.is_some_and(|(last, created_at)| last.time - created_at < NEW_FOR)
-}
-
-/// Returns the size of a volume's largest repository.
-fn copied_bytes(record: &VolumeRecord) -> u64 {
-    let size = |repository: &Repository| {
-        let largest = repository.generations.iter().map(|generation| generation.bytes).max();
-        repository.stored_bytes().or(largest)
-    };
-    record.repositories.iter().filter_map(size).max().unwrap_or(0)
 }
 
 /// Returns whether a volume has got its first files since a repository got an empty copy of it. The
@@ -87,7 +71,6 @@ pub fn lacks_first_files(
         && repository.was_found_whole()
         && repository.newest().is_some_and(|newest| newest.bytes == 0)
         && repository.attempted_at < state.record(&volume.name).directory_changed_at
-        && may_get_further_copies(state, volume)
 }
 
 /// Returns whether a board has to look for changes of a new volume, and to copy them.
@@ -102,5 +85,4 @@ pub fn is_early_copy_due(
         && state.now - repository.attempted_at >= age_at_last_attempt.max(EARLY_DELAY_MIN)
         && repository.was_found_whole()
         && !volume.is_released
-        && may_get_further_copies(state, volume)
 }

@@ -80,7 +80,8 @@ pub enum BackupOccasion {
     /// The schedule or the operator wants it.
     #[default]
     Regular,
-    /// The volume is new. The board omits the backup if no file has changed.
+    /// The volume is new. The board omits the backup if no file has changed, or if the changes do
+    /// not fit into the free space.
     NewVolume,
     /// The claim with this UID was deleted. The board omits the backup if it is short of space.
     DeletedClaim(String),
@@ -90,11 +91,10 @@ pub enum BackupOccasion {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SpaceCheck {
-    /// It asks unless its new data fits with a margin.
+    /// It asks only if its new data does not fit. Stores at `OLDEST_PEER` have two names for that.
     #[default]
-    WithMargin,
-    /// The card has freed what it could, so the backup asks only if its new data does not fit.
-    Granted,
+    #[serde(rename = "granted", alias = "with-margin")]
+    IfNeeded,
     /// The last attempt has run out of space, although it had seemed to fit.
     AlwaysAsk,
 }
@@ -353,6 +353,10 @@ pub struct SessionRequest {
     /// level.
     #[serde(default)]
     pub frees_space: bool,
+    /// A random number, if the session is for a command on a server and not for a job. Such a
+    /// session only reads, and is open beside the repository's other sessions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub command: Option<u64>,
 }
 
 impl SessionRequest {
@@ -364,6 +368,7 @@ impl SessionRequest {
             writes: false,
             starts_successor: false,
             frees_space: false,
+            command: None,
         }
     }
 

@@ -216,7 +216,7 @@ pub struct VolumeDirectory {
     /// Whether it is on an encrypted device.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_encrypted: bool,
-    /// Whether its file system has less free space than copies leave on a card.
+    /// Whether its file system is nearly full.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_short_of_space: bool,
 }
@@ -406,8 +406,8 @@ pub struct Repository {
     /// Whether the operator has restored other data since the last backup.
     #[serde(default)]
     pub is_outdated: bool,
-    /// The ids of the generations that the operator has ordered deleted. An order that a restore of
-    /// the datastore brings back therefore covers no later generation.
+    /// The ids of the generations that the operator or `budget` has ordered deleted. An order that
+    /// a restore of the datastore brings back therefore covers no later generation.
     #[serde(default)]
     pub forgotten: Option<BTreeSet<String>>,
     /// The `listing` at which a repository without new copies was measured, and its bytes.
@@ -695,6 +695,9 @@ pub struct VolumeRecord {
     /// The copy after the latest deletion of its claim.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_copy: Option<LastCopy>,
+    /// Whether a store has found the volume gone within a day of its creation.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub was_deleted_while_new: bool,
 }
 
 impl VolumeRecord {

@@ -4,7 +4,8 @@
 //! ([`continuity`]). A volume's generations on the cards of all servers are one series, and those
 //! on the second target are another. That newer copy must have been seen to be whole, and a
 //! repository that was found damaged loses nothing. `budget` follows the same rule when a card
-//! needs space, and only keeps fewer generations.
+//! needs space, and only keeps fewer generations. Its one exception is a claim that was deleted on
+//! its first day, whose copies it orders deleted as `volume forget` does.
 //!
 //! The functions that delete take [`DeletableSnapshots`], [`DeletableRepository`] or
 //! [`ForgottenDirectory`]. Only this module creates those, by that rule or for `volume forget`.
@@ -32,6 +33,9 @@ const WEEKS: usize = 4;
 
 /// 1970 began on a Thursday, and a week begins on a Monday.
 const WEEK_OFFSET: i64 = 3 * DAY;
+
+/// The seconds by which every volume can go back, however much its card needs space.
+const REACH_MIN: i64 = 2 * DAY;
 
 /// The age of its last generation from which a deleted or excluded volume keeps only the
 /// generations that no newer one continues, in seconds.
@@ -310,6 +314,28 @@ pub(crate) fn continued_on_cards(
         continued.extend(earlier.map(|generation| generation.id.clone()));
     }
     &continued - &protected
+}
+
+/// Returns the ids of the generations on the cards with which a volume can go back two days.
+///
+/// The first is its newest generation of that age, or its oldest one if all are younger. The last
+/// one of each later day stays too, because it takes that place in turn.
+pub(crate) fn needed_to_go_back(state: &VolumeClusterState, name: &str) -> BTreeSet<String> {
+    let on_cards = state.record(name).repositories.iter().filter(|repository| {
+        let Repository { target, unreadable, .. } = repository;
+        let is_intact = unreadable.is_none() && !repository.is_damaged();
+        target.is_card() && state.has_target(target) && is_intact
+    });
+
+    let mut ids = BTreeSet::new();
+    for series in all_series(on_cards.flat_map(|repository| &repository.generations)) {
+        let old_enough = series.iter().rposition(|it| it.time <= state.now - REACH_MIN);
+        let reach = &series[old_enough.unwrap_or(0)..];
+
+        ids.extend(reach.first().map(|generation| generation.id.clone()));
+        ids.extend(last_of_each_period(reach, DAY, 0).into_iter().map(|at| reach[at].id.clone()));
+    }
+    ids
 }
 
 /// Returns whether a backup has failed for space, which it does only after it has checked its

@@ -462,12 +462,11 @@ fn may_accompany(state: &VolumeClusterState, volume: &Volume, target: &BackupTar
 }
 
 fn space_check(repository: &Repository) -> SpaceCheck {
-    if repository.space_stage() == Some(SpaceStage::Granted) {
-        SpaceCheck::Granted
-    } else if repository.has_failed_with(VolumeFailureKind::Full) {
+    let is_granted = repository.space_stage() == Some(SpaceStage::Granted);
+    if repository.has_failed_with(VolumeFailureKind::Full) && !is_granted {
         SpaceCheck::AlwaysAsk
     } else {
-        SpaceCheck::WithMargin
+        SpaceCheck::IfNeeded
     }
 }
 

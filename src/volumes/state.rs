@@ -33,7 +33,6 @@ use k3s_server_base::proto::etcdserverpb::request_op::Request;
 use k3s_server_base::proto::etcdserverpb::response_op::Response;
 use k3s_server_base::proto::etcdserverpb::{RangeRequest, RequestOp, ResponseHeader, TxnRequest};
 use k3s_server_base::proto::mvccpb::KeyValue;
-use k3s_server_base::versions::FORMAT_HOLD_KEY;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_k3s::objects::schema::{
     Deployment, NodeObject, PersistentVolume, PersistentVolumeClaim, Pod, StatefulSet, Workload,
@@ -222,8 +221,6 @@ pub struct VolumeClusterState {
     pub policy_revision: i64,
     /// The revision of `sealed`.
     pub sealed_revision: i64,
-    /// Whether an upgrade has not succeeded yet, so that every server may still be downgraded.
-    pub is_format_held: bool,
     /// Whether a rollout is unfinished, so that the servers may differ in their settings.
     pub has_rollout: bool,
     /// A number that every restore or reset of the datastore changes; `None` while the server is
@@ -275,7 +272,6 @@ impl VolumeClusterState {
             policy_revision: revision::<BackupPolicy>(&keys),
             sealed: cluster_record(&keys)?,
             sealed_revision: revision::<SealedKeyring>(&keys),
-            is_format_held: keys.contains_key(FORMAT_HOLD_KEY.as_bytes()),
             survey_request: cluster_record(&keys)?.unwrap_or_default(),
             survey_request_revision: revision::<SurveyRequest>(&keys),
             crowded: cluster_record(&keys)?.unwrap_or_default(),
@@ -311,7 +307,7 @@ impl VolumeClusterState {
             self.nodes.extend(NodeObject::read_for_placement(value));
         } else if let Some(name) = key.strip_prefix(PersistentVolumeClaim::PREFIX) {
             let claim = PersistentVolumeClaim::read(value).unwrap_or_default();
-            self.claims.insert(name.to_owned(), ClaimFacts::of(claim, stored.mod_revision));
+            self.claims.insert(name.to_owned(), ClaimFacts::of(name, claim, stored.mod_revision));
         } else if key.starts_with(PersistentVolume::PREFIX) {
             // An unreadable volume must not be mistaken for a deleted one.
             let object = PersistentVolume::read(value).ok_or("it is not protobuf");
@@ -830,11 +826,18 @@ pub(crate) async fn commit_on(channel: Channel, transaction: TxnRequest) -> Resu
 }
 
 impl ClaimFacts {
-    fn of(claim: PersistentVolumeClaim, revision: i64) -> Self {
+    /// Interprets the claim with this `NAMESPACE/NAME`.
+    fn of(name: &str, claim: PersistentVolumeClaim, revision: i64) -> Self {
         let mut annotations = BackupAnnotations::default();
         annotations.apply("", &claim.metadata.annotations);
+
+        // An ephemeral claim is named POD-VOLUME. A pod also controls the claim TEMPLATE-POD of a
+        // StatefulSet that is scaled down with `whenScaled: Delete`.
         let mut owners = claim.metadata.owners.into_iter();
-        let owning_pod = owners.find(|it| it.is_controller && it.kind == "Pod").map(|it| it.uid);
+        let controlling_pod = owners.find(|it| it.is_controller && it.kind == "Pod");
+        let ephemeral_of = controlling_pod.filter(|pod| name.contains(&format!("/{}-", pod.name)));
+        let owning_pod = ephemeral_of.map(|pod| pod.uid);
+
         Self {
             uid: claim.metadata.uid,
             revision,

@@ -162,14 +162,18 @@ fn volume_without_a_copy_is_a_condition_until_it_is_included_or_excluded() {
 #[test]
 fn ephemeral_volume_is_skipped_and_a_released_one_ignores_the_new_claim_of_its_name() {
     let mut owned = PersistentVolumeClaim::default();
-    let owner = OwnerReference { kind: "Pod".into(), is_controller: true, ..Default::default() };
-    owned.metadata.owners.push(owner);
+    let pod = OwnerReference { kind: "Pod".into(), is_controller: true, ..Default::default() };
+    owned.metadata.owners.push(OwnerReference { name: "job".into(), ..pod });
     let mut released = volume("b", &[(SELECTED, "pi-1")], &[(HOSTNAME, "pi-1")]);
     (released.status.phase, released.spec.reclaim_policy) = ("Released".into(), "Retain".into());
     let new_claim = claim("b", &[(BACKUP, "false")]);
-    let state =
-        cluster(&[provisioned("a"), stored("home/a", &owned), stored("b", &released), new_claim]);
-    assert_eq!(["a", "b"].map(|it| state.volumes[it].exclusion), [Some("ephemeral"), None]);
+    let state = cluster(&[
+        provisioned("job-a"),
+        stored("home/job-a", &owned),
+        stored("b", &released),
+        new_claim,
+    ]);
+    assert_eq!(["job-a", "b"].map(|it| state.volumes[it].exclusion), [Some("ephemeral"), None]);
     assert_eq!(conditions(&state), [""; 0]);
 }
 

@@ -17,12 +17,9 @@ use super::sections::BoardMeasurements;
 use super::tracker::{Finding, FindingTracker};
 use crate::boards::K3sState;
 use crate::boards::faults::{self, CLOCKS_DIFFER, RESTARTS, RESTARTS_WITHIN, SupplyFault};
+use k3s_server_base::limits::nearly_full_below;
 use k3s_server_base::types::Damage;
 use k3s_server_host::undervoltage;
-
-/// A card is nearly full when its free space is below a tenth of its size, or below this value if
-/// that is smaller. The kubelet starts evicting pods at a twentieth.
-const LOW_SPACE_BYTES: u64 = 4 << 30;
 
 /// The number of recent minutes over which a card's latency is evaluated.
 pub(super) const PACE_MINUTES: u64 = 10;
@@ -127,7 +124,7 @@ fn free_space(
     }
 
     let (free, total) = measurements.free_bytes.zip(measurements.total_bytes)?;
-    let limit = (total / 10).min(LOW_SPACE_BYTES);
+    let limit = nearly_full_below(total);
     let hysteresis = if was_active { limit / 4 } else { 0 };
     if free >= limit + hysteresis {
         return None;

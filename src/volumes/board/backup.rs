@@ -134,7 +134,7 @@ fn prepare(copy: &mut VolumeCopy<'_>) -> Result<Planned> {
 }
 
 /// Returns the results of a job that has to ask its card for space, or `None` if it can go on. All
-/// its volumes wait, because they are copied at one instant.
+/// its volumes wait, because they are copied at one instant. An early copy is omitted instead.
 fn postponed_for_space(copies: &mut [VolumeCopy<'_>], plans: &[Planned]) -> Option<Vec<JobResult>> {
     let changes = plans.iter().map(|planned| planned.changed_bytes);
     let sizes = match needed_space::shortage(&Vec::from_iter(copies.iter().zip(changes))) {
@@ -143,6 +143,15 @@ fn postponed_for_space(copies: &mut [VolumeCopy<'_>], plans: &[Planned]) -> Opti
             return Some(copies.iter().map(|copy| result(copy, Err(failure.clone()))).collect());
         }
     };
+
+    if copies.iter().any(|copy| copy.task.occasion == BackupOccasion::NewVolume) {
+        let omitted = |copy: &VolumeCopy<'_>| {
+            let reason =
+                format!("it gets no early copy, because {} is short of space", copy.task.target);
+            JobResult { is_omitted: true, ..result(copy, Ok(reason)) }
+        };
+        return Some(copies.iter().map(omitted).collect());
+    }
 
     let mut results = Vec::new();
     for (copy, bytes) in copies.iter_mut().zip(sizes) {

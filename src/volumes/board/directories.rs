@@ -12,7 +12,6 @@ use sha2::{Digest as _, Sha256};
 
 use super::lineage::{self, Lineage, OWN_PREFIX};
 use super::{encryption, location};
-use crate::card_space::RESERVE_PERCENT;
 use crate::failure::{Result, VolumeFailure};
 use crate::history;
 use crate::instant::FreeSpace;
@@ -20,6 +19,7 @@ use crate::protocol::VolumeJob;
 use crate::records::{DirectoryState, VolumeDirectory};
 use crate::survey::DIRECTORIES_MAX;
 use k3s_server_appliance::conditions::formatting::unix;
+use k3s_server_base::limits::nearly_full_below;
 use k3s_server_k3s::storage::disks;
 
 /// The facts about all files of a directory.
@@ -183,9 +183,9 @@ pub(super) fn describe(job: &VolumeJob, path: &Path, inspection: Inspection) -> 
     }
 }
 
-/// Returns whether the file system of a path has less free space than copies leave on a card.
+/// Returns whether the file system of a path is so full that its board has `card-full`.
 pub(super) fn is_short_of_space(path: &Path) -> bool {
-    FreeSpace::of(path).is_ok_and(|space| space.bytes_above(RESERVE_PERCENT) == 0)
+    FreeSpace::of(path).is_ok_and(|space| space.bytes_above(0) < nearly_full_below(space.capacity))
 }
 
 /// Returns all directories of a volume on this board. Even with [`Inspection::Records`], the files

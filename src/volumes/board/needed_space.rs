@@ -4,7 +4,6 @@ use serde::Deserialize;
 
 use super::copy::{HOST, VolumeCopy};
 use super::restic::SandboxAccess;
-use crate::card_space;
 use crate::failure::{Result, VolumeFailureKind};
 use crate::generations;
 use crate::instant::{Excludes, VOLUME};
@@ -51,8 +50,7 @@ pub(super) fn shortage(volumes: &[(&VolumeCopy<'_>, u64)]) -> Result<Option<Vec<
 /// the receiver in any case.
 pub const fn required_space(check: SpaceCheck, bytes: u64) -> Option<u64> {
     match check {
-        SpaceCheck::WithMargin => Some(card_space::with_margin(bytes)),
-        SpaceCheck::Granted => Some(bytes),
+        SpaceCheck::IfNeeded => Some(bytes),
         SpaceCheck::AlwaysAsk => None,
     }
 }

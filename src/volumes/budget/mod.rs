@@ -5,17 +5,17 @@
 //! server's agent delete old generations, one step at a time, and then grants or refuses the
 //! request. The same steps give space back when the card is above its limit, or nearly full.
 //!
-//! `spare` finds the generations that may go, `notes` has what the store has learned from earlier
-//! steps, and `images` tells the card's own data from unused images.
+//! The copies of claims that were deleted on their first day go first, and then the oldest
+//! generations of the volume with the most history. `spare` finds what may go, and `notes` has what
+//! the store has learned from earlier steps.
 //!
 //! # Invariants
 //!
 //! - No generation is deleted for a backup that would not fit afterwards.
-//! - No generation is deleted for the card's free space until the kubelet has had the time to
-//!   delete its unused images.
+//! - No generation is deleted that a volume needs in order to go back two days.
+//! - No other volume loses its history for the early copies or the last copy of a new volume.
 //! - A volume whose old generations take little space loses one only for its own backup.
 
-mod images;
 mod notes;
 mod plan;
 mod refusal;
@@ -24,7 +24,6 @@ mod spare;
 #[cfg(test)]
 mod tests;
 
-pub use images::ImageCollection;
 pub use notes::PruningNotes;
 pub use plan::{CardPlan, MeasuredCard, plan};
-pub use spare::{is_in_use, may_be_copied_now};
+pub use spare::is_in_use;

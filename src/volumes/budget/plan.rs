@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 
 use super::notes::PruningNotes;
-use super::refusal::{Bound, Refusal};
-use super::spare::{self, CardRepository};
-use crate::card_space::{self, CardSpace};
+use super::refusal::{Bound, LargestCopy, Refusal};
+use super::spare::{self, CardRepository, FirstDayCopy};
+use crate::card_space::CardSpace;
 use crate::changes::VolumeChanges;
 use crate::failure::{VolumeFailure, VolumeFailureKind};
 use crate::protocol::{PruningStep, PruningTask, UNUSED_PERCENT_MAX, VolumeJob, VolumeTask};
 use crate::records::{BackupTarget, Repository, SpaceRequest, SpaceStage, VolumeAction};
-use crate::schedule;
 use crate::state::{Volume, VolumeClusterState};
+use crate::{new_volumes, schedule};
 use k3s_server_base::proto::etcdserverpb::TxnRequest;
 
 /// The seconds for which granted space is kept for its backup.
@@ -27,8 +27,6 @@ pub struct MeasuredCard {
     pub space: CardSpace,
     /// The space that each repository takes, by its name.
     pub repositories: BTreeMap<String, u64>,
-    /// Whether the kubelet has had the time to delete its unused images.
-    pub are_images_collected: bool,
 }
 
 /// The answer to a request for space.
@@ -45,10 +43,8 @@ enum Decision {
 pub struct CardPlan {
     /// The next step for the server's own agent.
     pub job: Option<VolumeJob>,
-    /// Whether a backup may fit once the kubelet has deleted its unused images.
-    pub awaits_image_collection: bool,
-    /// Whether a backup still waits for space.
-    pub has_waiting_backup: bool,
+    /// The names of the volumes whose first-day copies are to be deleted.
+    pub forgotten: Vec<String>,
     decisions: BTreeMap<String, Decision>,
 }
 
@@ -57,16 +53,18 @@ struct WaitingBackup<'a> {
     volume: &'a Volume,
     record: &'a Repository,
     request: SpaceRequest,
+    /// Whether old generations are deleted for it, and not only first-day copies.
+    may_take_history: bool,
 }
 
 impl WaitingBackup<'_> {
     /// Returns the space with which it should begin, if that can be had.
     fn desired_bytes(&self) -> u64 {
-        if self.record.has_failed_with(VolumeFailureKind::Full) {
+        if self.may_take_history && self.record.has_failed_with(VolumeFailureKind::Full) {
             // The last attempt has taken more than was measured.
             self.request.bytes.saturating_mul(2)
         } else {
-            card_space::with_margin(self.request.bytes)
+            self.request.bytes
         }
     }
 }
@@ -80,8 +78,6 @@ enum Outlook<'a> {
     },
     /// The answer depends on the size of this repository's protected generations.
     Unmeasured(&'a CardRepository<'a>),
-    /// The answer depends on the unused images.
-    AwaitsImageCollection,
 }
 
 /// The inputs of one plan.
@@ -89,7 +85,8 @@ struct Planner<'a> {
     state: &'a VolumeClusterState,
     card: &'a MeasuredCard,
     notes: &'a PruningNotes,
-    /// The repositories that may give up space, the largest first.
+    first_day_copies: Vec<FirstDayCopy<'a>>,
+    /// The other repositories that may give up space, the largest first.
     repositories: Vec<CardRepository<'a>>,
 }
 
@@ -101,7 +98,7 @@ pub fn plan(state: &VolumeClusterState, card: &MeasuredCard, notes: &PruningNote
     let mut is_grant_being_used = false;
 
     for backup in requests(state, &card.target) {
-        let WaitingBackup { volume, record, request } = backup;
+        let WaitingBackup { volume, record, request, .. } = backup;
         match request.stage {
             SpaceStage::Waiting if is_wanted(state, volume) => waiting.push(backup),
             SpaceStage::Waiting => plan.decide(volume, Decision::Drop),
@@ -121,12 +118,13 @@ pub fn plan(state: &VolumeClusterState, card: &MeasuredCard, notes: &PruningNote
     }
 
     // The records do not show how much a running backup has written, so the others wait for it.
-    let postponed = if is_grant_being_used { std::mem::take(&mut waiting) } else { Vec::new() };
-    if !waiting.is_empty() || is_crowded(state, card) {
-        waiting.sort_by_key(|backup| backup.request.bytes);
+    if is_grant_being_used {
+        waiting.clear();
+    }
+    if !waiting.is_empty() || overuse(state, card) > 0 {
+        waiting.sort_by_key(|backup| (!backup.may_take_history, backup.request.bytes));
         Planner::new(state, card, notes, &waiting).fill(&mut plan, &waiting, granted_bytes);
     }
-    plan.has_waiting_backup |= !postponed.is_empty();
     plan
 }
 
@@ -136,7 +134,10 @@ fn requests<'a>(state: &'a VolumeClusterState, card: &BackupTarget) -> Vec<Waiti
         if let Some(record) = state.record(&volume.name).repository(card)
             && let Some(request) = record.space_request
         {
-            requests.push(WaitingBackup { volume, record, request });
+            let is_deleted_while_new =
+                volume.awaits_last_copy() && new_volumes::is_new(state, volume);
+            let may_take_history = !is_deleted_while_new;
+            requests.push(WaitingBackup { volume, record, request, may_take_history });
         }
     }
     requests
@@ -147,14 +148,10 @@ fn is_wanted(state: &VolumeClusterState, volume: &Volume) -> bool {
     volume.exclusion.is_none() && (state.is_enabled() || is_requested)
 }
 
-/// Returns whether the copies have to give space back although no backup asks for any. After
+/// Returns the bytes that the copies have to give back although no backup asks for any. After
 /// `volume disable` they stay as they are.
-fn is_crowded(state: &VolumeClusterState, card: &MeasuredCard) -> bool {
-    let MeasuredCard { space, are_images_collected, .. } = card;
-    // While an upgrade may be undone, the limit deletes only for a backup. If it refused that,
-    // a cancelled rollout would end all backups to the card.
-    let is_above_limit = space.copies > space.limit() && !state.is_format_held;
-    state.is_enabled() && (is_above_limit || (space.is_low() && *are_images_collected))
+fn overuse(state: &VolumeClusterState, card: &MeasuredCard) -> u64 {
+    if state.is_enabled() { card.space.overuse() } else { 0 }
 }
 
 impl<'a> Planner<'a> {
@@ -173,7 +170,8 @@ impl<'a> Planner<'a> {
             }
         }
         let repositories = spare::repositories(state, &card.target, sizes.into_iter());
-        Self { state, card, notes, repositories }
+        let first_day_copies = spare::first_day_copies(state, &card.target, &card.repositories);
+        Self { state, card, notes, first_day_copies, repositories }
     }
 
     /// Adds the decisions on the waiting backups, and the next step.
@@ -194,18 +192,19 @@ impl<'a> Planner<'a> {
                     plan.decide(backup.volume, Decision::Refuse(failure));
                 }
                 Outlook::Unmeasured(repository) => {
-                    plan.has_waiting_backup = true;
                     plan.job = self.job(repository);
                     return;
                 }
-                Outlook::AwaitsImageCollection => plan.awaits_image_collection = true,
             }
         }
 
-        if plan.awaits_image_collection {
-            plan.has_waiting_backup = true;
-        } else if let Some(source) = self.source(&accepted, needed, desired) {
-            plan.has_waiting_backup = !accepted.is_empty();
+        let for_backups = if accepted.is_empty() { 0 } else { self.card.space.lacking(desired) };
+        let shortage = for_backups.max(overuse(self.state, self.card));
+        if shortage > 0 && !self.first_day_copies.is_empty() {
+            plan.forgotten = self.first_day_copies_for(shortage);
+        } else if shortage > 0
+            && let Some(source) = self.source(&accepted, needed)
+        {
             plan.job = self.job(source);
         } else {
             for backup in accepted {
@@ -214,23 +213,33 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns the repository that gives up space next, if any has to and can. The accepted backups
-    /// need `needed` bytes, and should get `desired` ones.
-    fn source(
-        &self,
-        accepted: &[&WaitingBackup<'_>],
-        needed: u64,
-        desired: u64,
-    ) -> Option<&CardRepository<'_>> {
-        let is_space_desired = !accepted.is_empty() && self.lacking(desired) > 0;
-        if !is_space_desired && !is_crowded(self.state, self.card) {
-            return None;
+    /// Returns the names of the further first-day copies that have to go to free `shortage` bytes.
+    fn first_day_copies_for(&self, shortage: u64) -> Vec<String> {
+        let mut names = Vec::new();
+        let mut freed = 0;
+        for copy in &self.first_day_copies {
+            if freed >= shortage || names.len() == DECISIONS_MAX {
+                break;
+            }
+            freed += copy.bytes;
+            if !copy.is_forgotten {
+                names.push(copy.name.to_owned());
+            }
+        }
+        names
+    }
+
+    /// Returns the repository that gives up space next, if any can. The accepted backups need
+    /// `needed` bytes.
+    fn source(&self, accepted: &[&WaitingBackup<'_>], needed: u64) -> Option<&CardRepository<'_>> {
+        // A repository that is not measured counts with all its size, so its next step measures it.
+        let history = |it: &&CardRepository<'_>| self.excess(it).unwrap_or(it.bytes);
+        let candidates = self.repositories.iter().filter(|it| self.is_worth_pruning(it));
+        let with_most_history = candidates.max_by_key(history);
+        if with_most_history.is_some() || self.card.space.lacking(needed) == 0 {
+            return with_most_history;
         }
 
-        let largest = self.repositories.iter().find(|repository| self.is_worth_pruning(repository));
-        if largest.is_some() || self.lacking(needed) == 0 {
-            return largest;
-        }
         self.repositories.iter().find(|repository| {
             let is_own = accepted.iter().any(|backup| backup.volume.name == repository.name);
             is_own && self.can_shrink(repository)
@@ -246,29 +255,20 @@ impl<'a> Planner<'a> {
         }
 
         let bound = if space.lacking_in_limit(bytes) > 0 { Bound::Limit } else { Bound::Reserve };
-        Decision::Refuse(self.refusal(backup, bound, self.lacking(bytes)).failure(self.state))
-    }
-
-    /// Returns the bytes that copies have to free before `added` ones fit. Space that unused images
-    /// may take does not count.
-    fn lacking(&self, added: u64) -> u64 {
-        let MeasuredCard { space, are_images_collected, .. } = self.card;
-        let on_card = if *are_images_collected { space.lacking_on_card(added) } else { 0 };
-        space.lacking_in_limit(added).max(on_card)
+        Decision::Refuse(self.refusal(backup, bound, space.lacking(bytes)).failure(self.state))
     }
 
     /// Returns whether `added` bytes can be made to fit for a backup.
     fn outlook(&self, backup: &WaitingBackup<'_>, added: u64) -> Outlook<'_> {
         let space = self.card.space;
         let in_limit = space.lacking_in_limit(added);
-        let on_card = space.lacking_on_card(added);
-        let lacking = self.lacking(added);
+        let lacking = space.lacking(added);
 
-        let mut freeable = 0;
+        let mut freeable = self.first_day_copies.iter().map(|copy| copy.bytes).sum();
         // No measurement helps a backup that would not even fit without any other copy.
         let is_hopeless = lacking > space.copies;
         for repository in &self.repositories {
-            if freeable >= lacking || is_hopeless {
+            if freeable >= lacking || is_hopeless || !backup.may_take_history {
                 break;
             }
             let is_own = repository.name == backup.volume.name;
@@ -282,9 +282,6 @@ impl<'a> Planner<'a> {
             let most = if is_hopeless { space.copies } else { freeable };
             let bound = if most < in_limit { Bound::Limit } else { Bound::Reserve };
             return Outlook::TooLarge { bound, lacking: lacking - freeable };
-        }
-        if on_card > in_limit && !self.card.are_images_collected {
-            return Outlook::AwaitsImageCollection;
         }
         Outlook::Fits
     }
@@ -363,6 +360,18 @@ impl<'a> Planner<'a> {
         })
     }
 
+    /// Returns the repository that takes the most of the card, unless all are small.
+    fn largest_copy(&self) -> Option<LargestCopy<'a>> {
+        let (name, &bytes) = self.card.repositories.iter().max_by_key(|(_, bytes)| **bytes)?;
+        if bytes < self.card.space.negligible() {
+            return None;
+        }
+
+        let repository = self.repositories.iter().find(|repository| repository.name == name);
+        let protected_bytes = repository.and_then(|it| self.notes.protected_bytes(it));
+        Some(LargestCopy { name, bytes, protected_bytes: protected_bytes.unwrap_or(bytes) })
+    }
+
     fn refusal(&self, backup: &WaitingBackup<'a>, bound: Bound, lacking: u64) -> Refusal<'a> {
         let Self { state, card, notes, .. } = *self;
         Refusal {
@@ -372,6 +381,7 @@ impl<'a> Planner<'a> {
             bound,
             needed: backup.request.bytes,
             lacking,
+            largest: self.largest_copy(),
             pruning_failure: card.repositories.keys().find_map(|it| notes.failure(it, state.now)),
         }
     }
@@ -392,9 +402,16 @@ impl CardPlan {
         })
     }
 
-    /// Returns the transaction that records the decisions on the requests for space on a card.
+    /// Returns the transaction that records the decisions on the requests for space on a card, and
+    /// the orders to delete first-day copies.
     pub fn transaction(&self, state: &VolumeClusterState, card: &BackupTarget) -> TxnRequest {
         let mut changes = VolumeChanges::to(state);
+        for name in &self.forgotten {
+            let repository = changes.record(name).repository_mut(card);
+            let ids = repository.generations.iter().map(|generation| generation.id.clone());
+            repository.forgotten = Some(ids.collect());
+        }
+
         for (name, decision) in &self.decisions {
             let record = changes.record(name);
             let repository = record.repository_mut(card);

@@ -1,7 +1,7 @@
 //! Words the failure of a backup for which a card has no space, and its fix.
 
 use crate::annotations::EXCLUDE;
-use crate::card_space::{CardSpace, RESERVE_PERCENT};
+use crate::card_space::{CardSpace, PRUNE_IMAGES, RESERVE_PERCENT};
 use crate::failure::{SECOND_TARGET_STEPS, VolumeFailure, VolumeFailureKind};
 use crate::old_copies::{self, OldData};
 use crate::records::BackupTarget;
@@ -16,6 +16,28 @@ pub(super) enum Bound {
     Reserve,
 }
 
+/// The repository that takes the most space on a card.
+#[derive(Clone, Copy)]
+pub(super) struct LargestCopy<'a> {
+    /// The name of its volume.
+    pub(super) name: &'a str,
+    pub(super) bytes: u64,
+    /// The part of `bytes` that the card does not delete by itself.
+    pub(super) protected_bytes: u64,
+}
+
+impl LargestCopy<'_> {
+    fn describe(self, state: &VolumeClusterState) -> String {
+        let owner = match state.volumes.get(self.name) {
+            Some(volume) => volume.label().to_owned(),
+            None => {
+                format!("the deleted volume {} of {}", self.name, state.record(self.name).claim)
+            }
+        };
+        format!("the copies of {owner} take the most there, {}", size(self.bytes))
+    }
+}
+
 /// A backup that does not fit, even without the generations that could be deleted for it.
 pub(super) struct Refusal<'a> {
     pub(super) volume: &'a Volume,
@@ -26,17 +48,18 @@ pub(super) struct Refusal<'a> {
     pub(super) needed: u64,
     /// The bytes that would still be lacking.
     pub(super) lacking: u64,
+    pub(super) largest: Option<LargestCopy<'a>>,
     /// The reason why old generations could not be deleted, if that has failed.
     pub(super) pruning_failure: Option<&'a str>,
 }
 
 impl Refusal<'_> {
     pub(super) fn failure(&self, state: &VolumeClusterState) -> VolumeFailure {
-        let failure = VolumeFailureKind::TooLarge.because(self.message());
+        let failure = VolumeFailureKind::TooLarge.because(self.message(state));
         failure.with_fix(fix_steps::numbered(self.steps(state)))
     }
 
-    fn message(&self) -> String {
+    fn message(&self, state: &VolumeClusterState) -> String {
         let Self { card, space, .. } = self;
         let limit = size(space.limit());
         let needed = size(self.needed);
@@ -56,10 +79,13 @@ impl Refusal<'_> {
                 size(space.free)
             ),
         };
-        match self.pruning_failure {
-            Some(failure) => format!("{cause}; {card} cannot delete old generations: {failure}"),
-            None => cause,
+
+        let mut parts = vec![cause];
+        parts.extend(self.largest.map(|largest| largest.describe(state)));
+        if let Some(failure) = self.pruning_failure {
+            parts.push(format!("{card} cannot delete old generations: {failure}"));
         }
+        parts.join("; ")
     }
 
     fn steps(&self, state: &VolumeClusterState) -> Vec<String> {
@@ -80,7 +106,18 @@ impl Refusal<'_> {
 
         if self.bound == Bound::Reserve {
             let lacking = size(self.lacking);
-            steps.push(format!("or free {lacking} on the card of {card}, and run {repeat}"));
+            steps.push(format!(
+                "or free {lacking} on the card of {card}, where `{PRUNE_IMAGES}` deletes unused \
+                 images, and run {repeat}"
+            ));
+        }
+        if let Some(other) = self.larger_volume(state) {
+            let label = other.label();
+            steps.push(format!(
+                "or do without copies of {label}: run `{}`, then `k3s-server volume forget \
+                 {label}`, and then {repeat}",
+                other.exclusion_command()
+            ));
         }
         steps.push(format!(
             "or leave out large directories with `kubectl annotate --overwrite {} \
@@ -89,6 +126,13 @@ impl Refusal<'_> {
         ));
         steps.push(format!("or do without a copy of it: `{}`", volume.exclusion_command()));
         steps
+    }
+
+    /// Returns the other volume that takes the most, if this backup would fit without its copies.
+    fn larger_volume<'a>(&self, state: &'a VolumeClusterState) -> Option<&'a Volume> {
+        let LargestCopy { name, protected_bytes, .. } = self.largest?;
+        let is_other = name != self.volume.name && state.gets_new_copies(name);
+        if is_other && protected_bytes >= self.lacking { state.volumes.get(name) } else { None }
     }
 
     /// Returns the bytes that `volume forget --all` would free for this backup.

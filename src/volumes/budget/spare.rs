@@ -1,12 +1,12 @@
 //! Finds the generations on a card that may be deleted for space.
 
 use std::cell::LazyCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use crate::activity::RunningJob;
 use crate::records::{BackupTarget, Repository};
 use crate::state::{Volume, VolumeClusterState};
-use crate::{repository_names, retention};
+use crate::{new_volumes, repository_names, retention};
 
 /// An intact repository of this cluster on a card.
 pub(super) struct CardRepository<'a> {
@@ -21,6 +21,46 @@ pub(super) struct CardRepository<'a> {
     pub(super) protected: BTreeSet<String>,
 }
 
+/// The repository of a claim that was deleted on its first day. It is deleted as a whole.
+pub(super) struct FirstDayCopy<'a> {
+    /// The name of its volume.
+    pub(super) name: &'a str,
+    /// The space that it takes.
+    pub(super) bytes: u64,
+    /// Whether its deletion was ordered, and the store has yet to carry that out.
+    pub(super) is_forgotten: bool,
+}
+
+fn is_intact(name: &str, record: &Repository) -> bool {
+    let has_successor = repository_names::volume_of_earlier(name).is_some();
+    record.unreadable.is_none() && !record.is_damaged() && !has_successor
+}
+
+/// Returns the first-day copies among the repositories of these sizes, in the order of deletion.
+pub(super) fn first_day_copies<'a>(
+    state: &VolumeClusterState,
+    card: &BackupTarget,
+    sizes: &'a BTreeMap<String, u64>,
+) -> Vec<FirstDayCopy<'a>> {
+    let being_read = retention::being_read(state);
+
+    let mut copies = Vec::new();
+    for (name, bytes) in sizes {
+        let Some(record) = state.record(name).repository(card) else { continue };
+        if new_volumes::was_deleted_on_first_day(state, name)
+            && is_intact(name, record)
+            && record.is_written()
+            && !being_read.contains(name)
+        {
+            let is_forgotten = retention::is_wholly_forgotten(state, name, record);
+            copies.push(FirstDayCopy { name, bytes: *bytes, is_forgotten });
+        }
+    }
+
+    copies.sort_by_key(|copy| (!copy.is_forgotten, state.record(copy.name).created_at));
+    copies
+}
+
 /// Returns those of the named repositories that may be pruned, the largest first.
 pub(super) fn repositories<'a>(
     state: &'a VolumeClusterState,
@@ -33,12 +73,11 @@ pub(super) fn repositories<'a>(
     let mut repositories = Vec::new();
     for (name, bytes) in sizes {
         let Some(record) = state.record(name).repository(card) else { continue };
-        let has_successor = repository_names::volume_of_earlier(name).is_some();
-        if record.unreadable.is_some() || record.is_damaged() || has_successor {
+        if !is_intact(name, record) || new_volumes::was_deleted_on_first_day(state, name) {
             continue;
         }
 
-        let deletable = if state.gets_new_copies(name) {
+        let continued = if state.gets_new_copies(name) {
             retention::continued_on_cards(state, &state.volumes[name], record)
         } else if record.is_written() {
             retention::continued_generations(&record.generations, &kept_instants)
@@ -46,6 +85,7 @@ pub(super) fn repositories<'a>(
             // It was adopted, so another cluster may have made it.
             continue;
         };
+        let deletable = &continued - &retention::needed_to_go_back(state, name);
         let ids = record.generations.iter().map(|generation| generation.id.clone());
         let (spare, protected): (Vec<_>, Vec<_>) = ids.partition(|id| deletable.contains(id));
         let protected = protected.into_iter().collect();
@@ -65,7 +105,11 @@ pub fn is_in_use(state: &VolumeClusterState, name: &str, card: &BackupTarget) ->
 
 /// Returns whether a running backup may be copying a volume to a card. The records do not show
 /// which other volumes of its node a backup includes.
-pub fn may_be_copied_now(state: &VolumeClusterState, volume: &Volume, card: &BackupTarget) -> bool {
+pub(super) fn may_be_copied_now(
+    state: &VolumeClusterState,
+    volume: &Volume,
+    card: &BackupTarget,
+) -> bool {
     let job = RunningJob::on(state, &volume.node);
     matches!(job, Some(RunningJob::Backup { target, .. }) if target == card)
 }

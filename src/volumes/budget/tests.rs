@@ -1,19 +1,19 @@
 //! Tests single decisions on the card of `pi-2`, which has 300 GB and so a limit of 100 GB.
 //! `year_tests` runs them all together.
 
-use std::time::Duration;
-
-use super::{ImageCollection, MeasuredCard, PruningNotes, plan};
+use super::{MeasuredCard, PruningNotes, plan};
 use crate::card_space::CardSpace;
 use crate::failure::VolumeFailure;
 use crate::protocol::{JobResult, PruningStep, VolumeJob, VolumeTask};
 use crate::records::{BackupTarget, Generation, Repository, SpaceRequest, SpaceStage};
 use crate::state::{Volume, VolumeClusterState};
-use crate::{schedule, tests};
+use crate::{new_volumes, retention, schedule, tests};
 use k3s_server_base::proto::etcdserverpb::request_op::Request;
 use k3s_server_base::proto::mvccpb::KeyValue;
 
 const GB: u64 = 1_000_000_000;
+const HOUR: i64 = 3_600;
+const DAY: i64 = 24 * HOUR;
 
 fn card() -> BackupTarget {
     BackupTarget::Server("pi-2".to_owned())
@@ -50,7 +50,7 @@ impl Fixture {
         self.state.records.entry(name.to_owned()).or_default().0.repository_mut(&card())
     }
 
-    /// Adds a volume on `pi-1` with generations of these sizes in GB.
+    /// Adds a volume on `pi-1` with generations of these sizes in GB, which are years old.
     fn with(mut self, name: &str, sizes: &[u64]) -> Self {
         let claim = format!("{name}/data");
         let volume = Volume { name: name.into(), claim, node: "pi-1".into(), ..Volume::default() };
@@ -62,6 +62,47 @@ impl Fixture {
             self.repository(name).generations.push(generation);
         }
         self
+    }
+
+    /// Adds a volume with a generation of this size in GB for each of these ages in hours.
+    fn with_recent(mut self, name: &str, size: u64, ages: &[i64]) -> Self {
+        self = self.with(name, &vec![size; ages.len()]);
+        let now = self.state.now;
+        for (generation, age) in self.repository(name).generations.iter_mut().zip(ages) {
+            generation.time = now - age * HOUR;
+        }
+        self
+    }
+
+    /// Adds a volume that was created so many hours ago, and copied at once.
+    fn with_new(mut self, name: &str, size: u64, age: i64) -> Self {
+        self = self.with_recent(name, size, &[age]);
+        self.repository(name).successes = 1;
+        let created_at = self.state.now - age * HOUR;
+        self.state.records.get_mut(name).unwrap().0.created_at = Some(created_at);
+        self
+    }
+
+    fn deleted(mut self, name: &str) -> Self {
+        self.state.volumes.remove(name);
+        let (mut record, revision) = self.state.records.remove(name).unwrap();
+        new_volumes::note_deletion(&self.state, name, &mut record);
+        self.state.records.insert(name.to_owned(), (record, revision));
+        self
+    }
+
+    fn awaiting_last_copy(mut self, name: &str) -> Self {
+        let volume = self.state.volumes.get_mut(name).unwrap();
+        volume.is_postponed = true;
+        volume.is_disposable = true;
+        volume.is_released = true;
+        name.clone_into(&mut volume.claim_uid);
+        self
+    }
+
+    fn refusal(&mut self, name: &str) -> VolumeFailure {
+        assert_eq!(self.stage(name), Some(SpaceStage::Refused));
+        self.repository(name).failure.clone().unwrap()
     }
 
     fn asking(mut self, name: &str, size: u64) -> Self {
@@ -82,7 +123,7 @@ impl Fixture {
         let copies = repositories.values().sum();
         let space =
             CardSpace { capacity: 300 * GB, free: 300 * GB - self.own_bytes - copies, copies };
-        MeasuredCard { target: card(), space, repositories, are_images_collected: true }
+        MeasuredCard { target: card(), space, repositories }
     }
 
     /// Carries out a step, and returns the id of the generation that it has deleted.
@@ -110,7 +151,7 @@ impl Fixture {
         deleted
     }
 
-    /// Follows the plans until there is no job, and returns the ids of the deleted generations.
+    /// Follows the plans until there is no job, and returns what they have deleted.
     fn run(&mut self) -> Vec<String> {
         let mut deleted = Vec::new();
         loop {
@@ -119,6 +160,15 @@ impl Fixture {
                 let Some(Request::RequestPut(put)) = operation.request else { continue };
                 let stored = KeyValue { key: put.key, value: put.value, ..KeyValue::default() };
                 self.state.add(&stored).unwrap();
+            }
+            for name in &plan.forgotten {
+                let repository = self.repository(name).clone();
+                assert!(retention::is_wholly_forgotten(&self.state, name, &repository));
+                self.state.records.remove(name);
+                deleted.push(format!("all of {name}"));
+            }
+            if !plan.forgotten.is_empty() {
+                continue;
             }
             let Some(job) = plan.job else { return deleted };
             deleted.extend(self.carry_out(&job));
@@ -131,11 +181,11 @@ impl Fixture {
 }
 
 #[test]
-fn largest_volume_gives_up_its_oldest_generations_for_another() {
+fn volume_with_the_most_history_gives_up_its_oldest_generations_for_another() {
     let fixture = Fixture::new().with("a", &[10; 6]).with("b", &[7; 5]).with("c", &[]);
     let mut fixture = fixture.asking("c", 22);
 
-    assert_eq!(fixture.run(), ["a1", "a2", "a3"]);
+    assert_eq!(fixture.run(), ["a1", "a2"]);
     assert_eq!(fixture.stage("c"), Some(SpaceStage::Granted));
     assert_eq!(schedule::receiver(&fixture.state, &fixture.state.volumes["a"]), Some(card()));
 }
@@ -159,21 +209,109 @@ fn card_above_the_limit_keeps_the_newest_the_one_before_a_loss_and_the_last_of_a
         generation.time = time;
     }
 
-    fixture.state.is_format_held = true;
-    assert_eq!(fixture.run(), [""; 0], "the upgrade may be undone");
-    fixture.state.is_format_held = false;
-    assert_eq!(fixture.run(), ["a1", "b1", "c1", "a3"]);
+    assert_eq!(fixture.run(), ["a1", "c1", "b1", "a3"]);
 }
 
 #[test]
-fn own_data_gets_space_unless_backups_are_off() {
+fn own_data_gets_space_only_on_a_nearly_full_card_whose_backups_are_on() {
     let mut fixture = Fixture::new().with("a", &[10; 6]);
-    fixture.own_bytes = 210 * GB;
+    fixture.own_bytes = 235 * GB;
+    assert_eq!(fixture.run(), [""; 0], "5 GB are free");
+
+    fixture.own_bytes = 237 * GB;
     fixture.state.policy.as_mut().unwrap().is_enabled = false;
     assert_eq!(fixture.run(), [""; 0]);
 
     fixture.state.policy.as_mut().unwrap().is_enabled = true;
-    assert_eq!(fixture.run(), ["a1", "a2"]);
+    assert_eq!(fixture.run(), ["a1"]);
+}
+
+#[test]
+fn large_library_with_little_history_loses_none_of_it_for_a_camera() {
+    let mut fixture = Fixture::new().with("photos", &[10, 50]).with("camera", &[5; 7]);
+    fixture = fixture.asking("camera", 5);
+
+    assert_eq!(fixture.run(), ["camera1"]);
+}
+
+#[test]
+fn two_days_stay_and_the_backup_that_does_not_fit_beside_them_is_refused() {
+    // It is 08:00 UTC, so the generations of 12 and 36 hours ago are the last of their days.
+    let ages = [84, 60, 54, 42, 36, 18, 12, 6, 0];
+    let mut fixture = Fixture::new().with_recent("a", 10, &ages).with("b", &[]).asking("b", 52);
+    assert_eq!(fixture.state.now % DAY, 8 * HOUR);
+    assert_eq!(fixture.run(), ["a1", "a2", "a4", "a6", "a8"]);
+    assert_eq!(fixture.stage("b"), Some(SpaceStage::Granted));
+
+    fixture = fixture.asking("b", 58);
+    assert_eq!(fixture.run(), [""; 0]);
+    let refusal = fixture.refusal("b");
+    assert!(refusal.message.contains("the copies of a/data take the most"), "{refusal}");
+    assert!(refusal.fix.unwrap().contains("`k3s-server volume forget a/data`"));
+
+    fixture.state.now += 12 * HOUR;
+    fixture = fixture.asking("b", 58);
+    assert_eq!(fixture.run(), ["a3"]);
+}
+
+#[test]
+fn volume_without_a_generation_of_two_days_keeps_its_oldest() {
+    let mut fixture = Fixture::new().with_recent("a", 30, &[3, 2, 1]).asking("a", 30);
+
+    assert_eq!(fixture.run(), ["a2"]);
+}
+
+#[test]
+fn claims_that_were_deleted_on_their_first_day_go_before_any_history_and_the_oldest_first() {
+    let mut fixture = Fixture::new().with("ledger", &[15; 4]);
+    for (name, age) in [("a", 1), ("b", 3), ("c", 2)] {
+        fixture = fixture.with_new(name, 10, age).deleted(name);
+    }
+    fixture.state.now += 30 * DAY;
+
+    fixture = fixture.asking("ledger", 20);
+    assert_eq!(fixture.run(), ["all of b", "all of c"]);
+    fixture = fixture.asking("ledger", 40);
+    assert_eq!(fixture.run(), ["all of a", "ledger1"]);
+}
+
+#[test]
+fn only_copy_of_a_claim_stays_unless_that_claim_is_known_to_have_gone_on_its_first_day() {
+    let mut fixture = Fixture::new().with_new("older", 30, 25).deleted("older");
+    fixture = fixture.with_new("undeleted", 30, 1).deleted("undeleted").with("undeleted", &[]);
+    fixture = fixture.with_new("tried", 30, 1).deleted("tried").with("b", &[]).asking("b", 38);
+
+    assert_eq!(fixture.run(), [""; 0], "the backup would not fit without the tried app either");
+    assert_eq!(fixture.stage("b"), Some(SpaceStage::Refused));
+}
+
+#[test]
+fn last_copy_of_a_new_volume_takes_the_space_of_first_day_copies_but_no_history() {
+    let home = |age| {
+        let fixture = Fixture::new().with("ledger", &[15; 4]).with_new("tried", 30, 2);
+        fixture.deleted("tried").with_new("app", 0, age).awaiting_last_copy("app")
+    };
+
+    let mut fitting = home(1).asking("app", 30);
+    assert_eq!(fitting.run(), ["all of tried"]);
+    assert_eq!(fitting.stage("app"), Some(SpaceStage::Granted));
+
+    let mut large = home(1).asking("app", 50);
+    assert_eq!(large.run(), [""; 0]);
+    assert_eq!(large.stage("app"), Some(SpaceStage::Refused));
+
+    assert_eq!(home(25).asking("app", 50).run(), ["all of tried", "ledger1"]);
+}
+
+#[test]
+fn backup_that_would_take_the_reserve_gets_old_generations_or_a_refusal_that_names_the_images() {
+    let mut fixture = Fixture::new().with("a", &[10; 3]).asking("a", 10);
+    fixture.own_bytes = 230 * GB;
+    assert_eq!(fixture.run(), ["a1"]);
+
+    fixture = fixture.asking("a", 30);
+    assert_eq!(fixture.run(), [""; 0]);
+    assert!(fixture.refusal("a").fix.unwrap().contains("`k3s crictl rmi --prune`"));
 }
 
 #[test]
@@ -265,18 +403,4 @@ fn refused_backup_is_due_as_soon_as_it_fits() {
     fixture.state.records.remove("a");
     fixture.run();
     assert_eq!(schedule::next_job(&fixture.state, "pi-1").unwrap().volume, "b");
-}
-
-#[test]
-fn images_count_as_collected_only_after_an_uninterrupted_shortage() {
-    let mut images = ImageCollection::default();
-    let mut observe = |minute, is_low| {
-        images.observe(is_low, Duration::from_mins(minute), Duration::from_mins(8));
-        images.end_shortage();
-        images.is_complete()
-    };
-
-    let observations = [(0, true), (5, false), (6, true), (13, true), (14, true), (15, false)];
-    let results = observations.map(|(minute, is_low)| observe(minute, is_low));
-    assert_eq!(results, [false, false, false, false, true, false]);
 }

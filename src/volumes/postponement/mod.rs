@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use crate::records::LastCopyResult;
 use crate::state::{ClaimFacts, Volume, VolumeClusterState};
-use crate::{last_copy, new_volumes, schedule};
+use crate::{last_copy, schedule};
 use k3s_server_base::proto::etcdserverpb::TxnRequest;
 use k3s_server_k3s::objects::{self, ObjectChange};
 
@@ -44,8 +44,6 @@ pub enum Obstacle {
     NotCopied,
     ShortOfSpace,
     NoTarget,
-    AllowanceUsed,
-    UnconfirmedUpgrade,
     ReusablePath,
     Deadline,
 }
@@ -67,11 +65,6 @@ impl fmt::Display for Obstacle {
             Self::NotCopied => f.write_str("it is excluded, or volume backups are off"),
             Self::ShortOfSpace => f.write_str("its card is short of space"),
             Self::NoTarget => f.write_str("no target accepts its backups"),
-            Self::AllowanceUsed => f.write_str(
-                "it is new, and the copies of short-lived volumes have used their allowance; \
-                 `k3s-server volume forget --all` lists and deletes their copies",
-            ),
-            Self::UnconfirmedUpgrade => f.write_str("an upgrade may still be undone"),
             Self::ReusablePath => f.write_str("the next claim may get the same directory"),
             Self::Deadline => write!(f, "none was whole after {} minutes", DEADLINE.as_secs() / 60),
         }
@@ -121,14 +114,9 @@ pub fn next_step(state: &VolumeClusterState, volume: &Volume, waited: Duration) 
         return None;
     }
 
-    Some(if state.is_format_held {
-        // The previous release may not know how to end a postponement.
-        Step::Forgo(Obstacle::UnconfirmedUpgrade)
-    } else if !volume.path.to_string_lossy().contains(&volume.name) {
+    Some(if !volume.path.to_string_lossy().contains(&volume.name) {
         // With such a `pathPattern`, a late deletion could hit the files of a new installation.
         Step::Forgo(Obstacle::ReusablePath)
-    } else if !new_volumes::may_get_further_copies(state, volume) {
-        Step::Forgo(Obstacle::AllowanceUsed)
     } else if schedule::last_copy_targets(state, volume).is_empty() {
         Step::Forgo(Obstacle::NoTarget)
     } else {

@@ -6,7 +6,7 @@ use super::{DEADLINE, Ending, Obstacle, Step, next_step};
 use crate::annotations::BACKUP;
 use crate::failure::VolumeFailureKind;
 use crate::protocol::{BackupOccasion, JobResult, SessionRequest, VolumeJob, VolumeTask};
-use crate::records::{BackupTarget, CardUsage, Generation, VolumeDirectory, VolumeRecord};
+use crate::records::{BackupTarget, Generation, VolumeDirectory, VolumeRecord};
 use crate::restore::deleted::{self, Completeness, EarlierData, MissingData};
 use crate::state::VolumeClusterState;
 use crate::state_tests::{HOSTNAME, SELECTED, stored, volume};
@@ -155,21 +155,6 @@ impl Home {
         deleted::completeness(&self.state, claim_uid, &data)
     }
 
-    fn use_up_allowance(&mut self) {
-        self.add_short_lived("ci-1");
-        self.add_short_lived("ci-2");
-    }
-
-    /// Adds a deleted volume that has lived for a minute, and whose copy takes a tenth of a limit.
-    fn add_short_lived(&mut self, name: &str) {
-        let mut record = self.record().clone();
-        let generation = &mut record.repositories[0].generations[0];
-        record.created_at = Some(generation.time - 60);
-        let usage = CardUsage { limit: 10 * generation.bytes, ..CardUsage::default() };
-        self.state.cards.insert("pi-2".to_owned(), usage);
-        self.state.records.insert(name.to_owned(), (record, 1));
-    }
-
     fn make_new(&mut self) {
         let attempted_at = self.record().repositories[0].attempted_at;
         self.record().created_at = Some(attempted_at);
@@ -259,7 +244,7 @@ fn postponement_is_undone_byte_for_byte_and_keeps_the_policy() {
 #[test]
 fn volume_that_needs_no_last_copy_or_can_get_none_is_left_to_its_provisioner() {
     let forgo = |obstacle| Some(Step::Forgo(obstacle));
-    let cases: [(Change, Option<Step>); 13] = [
+    let cases: [(Change, Option<Step>); 11] = [
         (turn_off, None),
         (exclude, None),
         (retain, None),
@@ -268,10 +253,8 @@ fn volume_that_needs_no_last_copy_or_can_get_none_is_left_to_its_provisioner() {
         (report_disk_pressure, forgo(Obstacle::ShortOfSpace)),
         (refuse_everywhere, forgo(Obstacle::NoTarget)),
         (|home| home.state.boards.truncate(1), forgo(Obstacle::NoTarget)),
-        (|home| home.state.is_format_held = true, forgo(Obstacle::UnconfirmedUpgrade)),
         (use_path_of_claim, forgo(Obstacle::ReusablePath)),
         (refuse_only_deletions, Some(Step::Postpone)),
-        (Home::use_up_allowance, Some(Step::Postpone)),
         (Home::make_new, Some(Step::Postpone)),
     ];
     for (index, (change, expected)) in cases.into_iter().enumerate() {
@@ -280,29 +263,28 @@ fn volume_that_needs_no_last_copy_or_can_get_none_is_left_to_its_provisioner() {
         home.delete_claim();
         assert_eq!(home.step(), expected, "case {index}");
     }
-
-    let mut ephemeral = Home::new();
-    ephemeral.write_claim(|claim| {
-        claim.metadata.deletion_timestamp = Some(Time::default());
-        let pod = OwnerReference { kind: "Pod".into(), is_controller: true, ..Default::default() };
-        claim.metadata.owners.push(pod);
-    });
-    assert_eq!(ephemeral.step(), None);
 }
 
 #[test]
-fn new_volume_gets_no_further_copies_once_deleted_new_ones_have_used_the_allowance() {
-    let mut home = Home::new();
-    home.make_new();
-    home.add_short_lived("ci-1");
-    assert_eq!(home.occasion(), Some(BackupOccasion::NewVolume), "one volume does not count");
+fn claim_that_a_pod_controls_gets_a_last_copy_unless_it_is_ephemeral() {
+    // Kubernetes names an ephemeral claim POD-VOLUME, and that of a StatefulSet TEMPLATE-POD.
+    for (name, expected) in [("loki-0-data", None), ("data-loki-0", Some(Step::Postpone))] {
+        let mut home = Home::new();
+        home.edit_volume(|it| name.clone_into(&mut it.spec.claim.as_mut().unwrap().name));
 
-    home.use_up_allowance();
-    home.delete_claim();
+        let mut claim = PersistentVolumeClaim::default();
+        NAME.clone_into(&mut claim.metadata.uid);
+        claim.metadata.deletion_timestamp = Some(Time::default());
+        claim.metadata.owners.push(OwnerReference {
+            kind: "Pod".into(),
+            name: "loki-0".into(),
+            is_controller: true,
+            ..OwnerReference::default()
+        });
+        home.write(stored(&format!("home/{name}"), &claim));
 
-    assert_eq!((home.job(), home.step()), (None, Some(Step::Forgo(Obstacle::AllowanceUsed))));
-    home.state.now += DAY;
-    assert_eq!(home.step(), Some(Step::Postpone));
+        assert_eq!(home.step(), expected, "{name}");
+    }
 }
 
 #[test]

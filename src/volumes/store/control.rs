@@ -30,7 +30,7 @@ use k3s_server_appliance::conditions::formatting::one_line;
 use k3s_server_base::env::host;
 use k3s_server_base::fix_steps;
 use k3s_server_base::proto::etcdserverpb::TxnRequest;
-use k3s_server_cluster::access::Request;
+use k3s_server_cluster::access::{Request, Requester};
 use k3s_server_cluster::token::Password;
 
 const BODY_BYTES_MAX: usize = 2 << 20;
@@ -166,7 +166,7 @@ impl Call<'_> {
         }
         // The upkeep logs a failure, which must not keep the board from its other jobs.
         let job = space_jobs::update(self.service, &self.state).await.ok()??;
-        self.service.keeper.lock().await.notes.start(&job);
+        self.service.pruning_notes.lock().await.start(&job);
         Some(job)
     }
 
@@ -234,7 +234,7 @@ impl Call<'_> {
             if !self.is_local() || task.target != self.service.own_card() {
                 return Err(VolumeFailure::other("another store has handed out this job").into());
             }
-            self.service.keeper.lock().await.notes.finish(&self.state, &result);
+            self.service.pruning_notes.lock().await.finish(&self.state, &result);
         }
         self.commit(jobs::finish(&self.state, &self.node, &result)?).await?;
 
@@ -257,13 +257,26 @@ impl Call<'_> {
         schedule::may_open(state, node, request) || survey::may_prune(state, node, request)
     }
 
+    /// Returns whether a session may read a repository for a survey or for a command.
+    fn may_read_beside_others(&self, request: &SessionRequest) -> bool {
+        if request.writes {
+            return false;
+        }
+        if request.command.is_none() {
+            return survey::may_list(&self.state, &self.node, &request.target);
+        }
+
+        // A server can derive the keys of all others, so this gives it no further access.
+        let is_server = self.owner.requester(&self.state) == Requester::Member;
+        is_server && self.state.record(&request.volume).repository(&request.target).is_some()
+    }
+
     /// Opens a session on a repository, and ends the one that it replaces.
     async fn session(&self, request: SessionRequest) -> HandlerResult {
         let service = self.service;
         let node = self.node.clone();
-        let is_exclusive = self.may_open_exclusively(&request);
-        let is_allowed = is_exclusive
-            || (!request.writes && survey::may_list(&self.state, &node, &request.target));
+        let is_exclusive = request.command.is_none() && self.may_open_exclusively(&request);
+        let is_allowed = is_exclusive || self.may_read_beside_others(&request);
         if !is_allowed {
             let message = format!("{node} has no access to the repository of {}", request.volume);
             return Err(Rejection::new(StatusCode::FORBIDDEN, message));
@@ -285,6 +298,8 @@ impl Call<'_> {
 
         if is_exclusive {
             service.end_session(&request.volume, &request.target);
+        } else if request.command.is_some() {
+            service.limit_sessions_of_commands();
         } else {
             // A survey only lists the snapshots, and must not end a backup.
             service.sessions().retain(|open| open.node != node || open.request != request);

@@ -3,8 +3,8 @@
 //! It is separate from the daemon so that a backup shares neither its memory nor its processor and
 //! I/O priority, and cannot stop it. `control` serves the agents, `rest` serves restic, `storage`
 //! reads and writes the files, `passwords` and `keys` change the repositories' password, and
-//! `upkeep` deletes whole repositories. `card` measures the server's own card, `keeper` and
-//! `space_jobs` keep that within its budget, and `index_space` lets a full one be pruned.
+//! `upkeep` deletes whole repositories. `card` measures the server's own card, `space_jobs`
+//! keeps that within its budget, and `index_space` lets a full one be pruned.
 //! `datastore` reads the cluster's state for all of them.
 
 mod card;
@@ -12,7 +12,6 @@ mod control;
 mod datastore;
 mod http;
 mod index_space;
-mod keeper;
 mod keyring_backup;
 mod keys;
 mod passwords;

@@ -10,9 +10,9 @@ use tokio::sync::{OnceCell, OwnedMutexGuard};
 
 use super::card::CardDirectory;
 use super::datastore::DatastoreClient;
-use super::keeper::CardKeeper;
 use super::keys::KnownKeys;
 use super::storage::{Place, RepositoryStorage, TargetStorage};
+use crate::budget::PruningNotes;
 use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
 use crate::protocol::SessionRequest;
 use crate::records::BackupTarget;
@@ -26,6 +26,9 @@ use k3s_server_cluster::token::Password;
 
 use k3s_server_settings::config::S3;
 
+/// The number of sessions that commands can have at a time.
+const COMMAND_SESSIONS_MAX: usize = 32;
+
 /// A running store.
 pub(super) struct StoreService {
     /// The name of this server.
@@ -33,7 +36,7 @@ pub(super) struct StoreService {
     pub(super) directories: StoreDirectories,
     /// The directory of this server's repositories, once its disk has been found.
     card_directory: OnceCell<Arc<CardDirectory>>,
-    pub(super) keeper: Arc<tokio::sync::Mutex<CardKeeper>>,
+    pub(super) pruning_notes: Arc<tokio::sync::Mutex<PruningNotes>>,
     /// Whether the disk or the bucket is only read, because this cluster is a trial.
     pub(super) is_trial: bool,
     pub(super) datastore: ClientTarget,
@@ -212,7 +215,7 @@ impl StoreService {
             name,
             directories,
             card_directory: OnceCell::new(),
-            keeper: Arc::new(CardKeeper::new().into()),
+            pruning_notes: Arc::default(),
             is_trial: role == ClusterRole::Trial,
             client: DatastoreClient::new(datastore.clone()),
             datastore,
@@ -291,8 +294,22 @@ impl StoreService {
     }
 
     /// Ends the session of a repository, if it has one. The caller holds [`TargetQueue::writing`].
+    /// Commands go on reading, because each backup would otherwise end a long `volume get`.
     pub(super) fn end_session(&self, volume: &str, target: &BackupTarget) {
-        self.sessions().retain(|it| it.request.volume != volume || it.request.target != *target);
+        self.sessions().retain(|OpenSession { request, .. }| {
+            request.command.is_some() || request.volume != volume || request.target != *target
+        });
+    }
+
+    /// Ends the oldest session of a command if no further one can be opened. Nothing else ends one.
+    pub(super) fn limit_sessions_of_commands(&self) {
+        let is_of_command = |session: &OpenSession| session.request.command.is_some();
+        let mut sessions = self.sessions();
+        if sessions.iter().filter(|it| is_of_command(it)).count() >= COMMAND_SESSIONS_MAX
+            && let Some(oldest) = sessions.iter().position(is_of_command)
+        {
+            sessions.remove(oldest);
+        }
     }
 
     /// Returns this server's card as a target.

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
+use super::index_space;
 use super::service::{StoreService, blocking};
-use crate::budget::CardPlan;
+use crate::budget::{self, CardPlan, MeasuredCard};
 use crate::card_space::CardSpace;
 use crate::failure::Result;
 use crate::protocol::VolumeJob;
@@ -39,6 +40,15 @@ pub(super) async fn update(
         return Ok(plan.job);
     }
 
+    for name in &plan.forgotten {
+        tracing::info!(
+            "{}: deleting the copies of {name}, because this card needs the space, and that claim \
+             was deleted on its first day",
+            state.record(name).claim
+        );
+        // The next round deletes the repository.
+        service.upkeep.notify_one();
+    }
     for (name, failure) in plan.refusals() {
         tracing::info!("{}: refused a backup, because {failure}", state.record(name).claim);
     }
@@ -50,10 +60,21 @@ async fn plan(
     state: &Arc<VolumeClusterState>,
 ) -> Result<(CardPlan, CardSpace)> {
     let directory = service.card_directory().await?;
-    let mut keeper = Arc::clone(&service.keeper).lock_owned().await;
+    let mut notes = Arc::clone(&service.pruning_notes).lock_owned().await;
     let state = Arc::clone(state);
-    let card = service.own_card();
-    blocking(move || keeper.plan(&state, &card, &directory)).await
+    let target = service.own_card();
+
+    blocking(move || {
+        let (space, repositories) = directory.measure()?;
+        if let Err(error) = index_space::reserve(&directory.path, space) {
+            tracing::debug!("cannot reserve space for an index: {error}");
+        }
+
+        notes.retain(&repositories);
+        let card = MeasuredCard { target, space, repositories };
+        Ok((budget::plan(&state, &card, &notes), space))
+    })
+    .await
 }
 
 async fn record_usage(service: &StoreService, usage: CardUsage, stored: CardUsage) -> Result<()> {

@@ -7,13 +7,13 @@ use std::time::Duration;
 use tokio::sync::OnceCell;
 
 use super::service::{StoreService, blocking};
+use super::space_jobs;
 use super::storage::{RepositoryFileKind, RepositoryStorage, TargetStorage};
-use super::{keeper, space_jobs};
 use crate::failure::Result;
 use crate::records::{BackupTarget, Repository};
 use crate::retention::{self, DeletableRepository};
 use crate::state::{self, VolumeClusterState};
-use crate::{old_copies, schedule};
+use crate::{new_volumes, old_copies, schedule};
 use k3s_server_appliance::boards::record::swapping;
 use k3s_server_base::announce;
 use k3s_server_base::events::EventId;
@@ -38,20 +38,13 @@ pub(super) async fn run(service: Arc<StoreService>) {
 }
 
 async fn round(service: &StoreService) -> Result<()> {
-    let state = match service.client.state().await {
-        Ok(state) => state,
-        Err(failure) => {
-            service.keeper.lock().await.pause();
-            return Err(failure);
-        }
-    };
+    let state = service.client.state().await?;
     service.end_sessions_of_former_boards(&state);
     state.policy()?;
 
     // The card comes first, because the second target may hang.
     let planned = space_jobs::update(service, &state).await.map(drop);
-    let updated = keeper::pause_while_late(&service.keeper, update_records(service, &state)).await;
-    planned.and(updated)
+    planned.and(update_records(service, &state).await)
 }
 
 async fn update_records(service: &StoreService, state: &VolumeClusterState) -> Result<()> {
@@ -101,6 +94,7 @@ impl Round<'_> {
             result = result.and(exists.map(drop));
         }
 
+        new_volumes::note_deletion(state, name, &mut record);
         let record = old_copies::tidied(state, name, &record);
         if record.as_ref() != Some(state.record(name))
             && !state::commit(&service.datastore, state.replacing(name, record.as_ref())).await?

@@ -1,61 +1,35 @@
 //! The simulated agents and stores. They have no files and no restic.
 
-use std::time::Duration;
-
 use super::data::{Pieces, Shape, total};
 use super::home::Home;
 use crate::board::required_space;
 use crate::budget::{self, CardPlan, MeasuredCard};
-use crate::card_space::{CardSpace, RESERVE_PERCENT};
+use crate::card_space::RESERVE_PERCENT;
 use crate::failure::{Result, VolumeFailureKind};
 use crate::protocol::{
-    BackupTask, JobResult, PruningStep, PruningTask, UNUSED_PERCENT_MAX, VolumeJob, VolumeTask,
+    BackupOccasion, BackupTask, JobResult, PruningStep, PruningTask, UNUSED_PERCENT_MAX, VolumeJob,
+    VolumeTask,
 };
 use crate::records::{BackupTarget, Generation, SpaceStage, VolumeDirectory};
 use crate::retention::{DeletableRepository, DeletableSnapshots};
 use crate::{history, jobs, old_copies, schedule};
-use k3s_server_base::timings::Timings;
-
-/// The time between two rounds of a store, and between two checks of the kubelet, in seconds.
-const STORE_INTERVAL: i64 = 60;
-const KUBELET_INTERVAL: i64 = 300;
 
 /// The most rounds after which the boards must have nothing left to do.
 const ROUNDS_MAX: u32 = 2_000;
-
-/// The share of a card below which 0.11.0 refused every write, including an index.
-const SECOND_RESERVE_PERCENT: u64 = 10;
 
 /// The share of unused data that a backup leaves in its repository.
 const UNUSED_AFTER_BACKUP_PERCENT: u64 = 40;
 
 impl Home {
-    /// Runs the agents, the stores and the kubelets until none of them has work or waits.
+    /// Runs the agents and the stores until none of them has work.
     pub fn work_until_idle(&mut self) {
-        let mut collected_at = self.state.now;
-        let mut idle_since = self.state.now;
         for _ in 0..ROUNDS_MAX {
             let mut has_worked = false;
             for board in 0..self.cards.len() {
                 has_worked |= self.state.boards[board].is_up && self.run_board(board);
             }
-            if has_worked {
-                idle_since = self.state.now;
-                continue;
-            }
-
-            let running = self.cards.iter().zip(&self.state.boards).filter(|it| it.1.is_up);
-            let is_low = running.into_iter().any(|(card, _)| card.space().is_low());
-            let waited = Duration::from_secs(self.state.now.abs_diff(idle_since));
-            let has_placeholder = self.cards.iter().any(|card| card.placeholder > 0);
-            if !has_placeholder && (!is_low || waited > Timings::usual().image_collection) {
-                return self.delete_repositories();
-            }
-
-            self.state.now += STORE_INTERVAL;
-            if self.state.now - collected_at >= KUBELET_INTERVAL {
-                collected_at = self.state.now;
-                self.cards.iter_mut().for_each(super::home::Card::collect_images);
+            if !has_worked && !self.delete_repositories() {
+                return;
             }
         }
         self.check(false, || "the boards never become idle".to_owned());
@@ -67,6 +41,7 @@ impl Home {
             let plan = self.plan(board);
             let decisions = plan.transaction(&self.state, &self.target_of(board));
             if !decisions.success.is_empty() {
+                self.check_forgotten(&plan.forgotten);
                 let refused_before = self.refused_on(board);
                 self.apply(decisions);
                 self.check_refusals(board, &refused_before);
@@ -89,32 +64,15 @@ impl Home {
         true
     }
 
-    /// Does what the store's keeper does.
-    fn plan(&mut self, board: usize) -> CardPlan {
-        let target = self.target_of(board);
-        let now = Duration::from_secs(self.state.now.unsigned_abs());
-        let duration = Timings::usual().image_collection;
-        let card = &mut self.cards[board];
-        card.images.observe(card.space().is_low(), now, duration);
-
-        card.placeholder = 0;
+    fn plan(&self, board: usize) -> CardPlan {
+        let card = &self.cards[board];
         let sizes = card.repositories.iter().map(|(name, it)| (name.clone(), it.bytes()));
         let measured = MeasuredCard {
-            target,
+            target: self.target_of(board),
             space: card.space(),
             repositories: sizes.collect(),
-            are_images_collected: card.images.is_complete(),
         };
-        let plan = budget::plan(&self.state, &measured, &card.notes);
-
-        if plan.awaits_image_collection {
-            card.placeholder = card.space().until_image_collection();
-        }
-        card.images.observe(card.space().is_low(), now, duration);
-        if !plan.has_waiting_backup {
-            card.images.end_shortage();
-        }
-        plan
+        budget::plan(&self.state, &measured, &card.notes)
     }
 
     /// Returns the names of the volumes that a card has refused.
@@ -196,7 +154,11 @@ impl Home {
     fn usable(&self, target: &BackupTarget) -> u64 {
         let Some(card) = self.card_of(target) else { return u64::MAX };
         let space = self.cards[card].space();
-        if self.has_limit() { space.usable() } else { above_reserve(space, RESERVE_PERCENT) }
+        if self.has_limit() {
+            space.usable()
+        } else {
+            space.free.saturating_sub(space.capacity / 100 * RESERVE_PERCENT)
+        }
     }
 
     fn back_up(&mut self, job: &VolumeJob, task: &BackupTask) -> JobResult {
@@ -208,12 +170,17 @@ impl Home {
             let repository = self.repositories(&task.target).entry(job.volume.clone()).or_default();
             let new = repository.missing(&pieces);
 
-            result.measured_bytes = self.shortage(job, task, total(&new));
-            result.outcome = match result.measured_bytes {
-                Some(_) => Err(VolumeFailureKind::Full.because("asking for space")),
-                None => self.write(job, task, new).map(|()| String::new()),
-            };
-            self.clean_up(job, task, result.outcome.is_ok());
+            let shortage = self.shortage(job, task, total(&new));
+            if shortage.is_some() && task.occasion == BackupOccasion::NewVolume {
+                result.is_omitted = true;
+            } else {
+                result.measured_bytes = shortage;
+                result.outcome = match shortage {
+                    Some(_) => Err(VolumeFailureKind::Full.because("asking for space")),
+                    None => self.write(job, task, new).map(|()| String::new()),
+                };
+                self.clean_up(job, task, result.outcome.is_ok());
+            }
             self.describe(&task.target, &mut result);
         }
 
@@ -239,26 +206,8 @@ impl Home {
         Some(measured)
     }
 
-    /// Applies the rule of 0.11.0, which refused growth beyond half of the usable space.
-    fn check_growth(&mut self, job: &VolumeJob, target: &BackupTarget) -> Result<()> {
-        let generations = &self.repositories(target)[&job.volume].generations;
-        let largest = generations.iter().map(|(generation, _)| generation.bytes).max();
-        let growth = self.apps[&job.volume].file_bytes().saturating_sub(largest.unwrap_or(0));
-        if growth > self.usable(target) / 2 {
-            return Err(VolumeFailureKind::TooLarge.because("too large"));
-        }
-        Ok(())
-    }
-
     fn write(&mut self, job: &VolumeJob, task: &BackupTask, new: Pieces) -> Result<()> {
         let target = &task.target;
-        if !self.has_limit() {
-            self.check_growth(job, target)?;
-            // Its writes were so slow that the kubelet deleted the unused images meanwhile.
-            if let Some(card) = self.card_of(target).filter(|_| total(&new) > self.usable(target)) {
-                self.cards[card].unused_images = 0;
-            }
-        }
         if total(&new) > self.usable(target) {
             self.counts.wasted_bytes += self.usable(target);
             return Err(VolumeFailureKind::Full.because("full"));
@@ -305,18 +254,14 @@ impl Home {
         }
         self.delete(target, &job.volume, |generation| obsolete.ids().contains(&generation.id));
 
-        let space = self.card_of(target).map(|card| self.cards[card].space());
-        if !self.has_limit()
-            && space.is_some_and(|it| above_reserve(it, SECOND_RESERVE_PERCENT) == 0)
-        {
-            return;
-        }
         let repack_bytes = if has_succeeded { self.usable(target) } else { 0 };
         self.prune(target, &job.volume, UNUSED_AFTER_BACKUP_PERCENT, repack_bytes);
     }
 
-    /// Deletes whole repositories and tidies the records, as the stores do.
-    fn delete_repositories(&mut self) {
+    /// Deletes whole repositories and tidies the records, as the stores do. Returns whether it has
+    /// deleted one.
+    fn delete_repositories(&mut self) -> bool {
+        let mut has_deleted = false;
         for name in Vec::from_iter(self.state.records.keys().cloned()) {
             let volume = self.state.volumes.get(&name);
             let receiver = volume.and_then(|volume| schedule::receiver(&self.state, volume));
@@ -338,10 +283,8 @@ impl Home {
                 Some(record) => self.state.records.insert(name, (record, 1)),
                 None => self.state.records.remove(&name),
             };
+            has_deleted = true;
         }
+        has_deleted
     }
-}
-
-const fn above_reserve(space: CardSpace, percent: u64) -> u64 {
-    space.free.saturating_sub(space.capacity / 100 * percent)
 }

@@ -2,7 +2,7 @@
 //! of those that they test.
 
 use super::data::{Shape, StoredRepository, total};
-use super::home::{DAY, Home, Upgrade};
+use super::home::{DAY, Home};
 use crate::records::{BackupTarget, Generation, Repository};
 use crate::report;
 use k3s_server_appliance::conditions::Condition;
@@ -10,12 +10,15 @@ use k3s_server_appliance::conditions::Condition;
 /// The time by which a copy may be late under the headline "All is well", in seconds.
 const GRACE: i64 = 3_600;
 
+/// Returns the free space below which a card has `card-full`.
+fn nearly_full(capacity: u64) -> u64 {
+    (capacity / 10).min(4 << 30)
+}
+
 impl Home {
-    /// Records the first violation of a rule. A home that is upgraded later starts with a clean
-    /// record then.
+    /// Records the first violation of a rule.
     pub fn check(&mut self, holds: bool, violation: impl FnOnce() -> String) {
-        let counts = self.has_limit() || self.upgrade == Upgrade::Never;
-        if !holds && counts && self.violation.is_none() {
+        if !holds && self.violation.is_none() {
             let day = (self.state.now - self.began_at) / DAY;
             self.violation = Some(format!("day {day}: {}", violation()));
         }
@@ -60,31 +63,66 @@ impl Home {
         waiting
     }
 
+    fn was_deleted_on_first_day(&self, name: &str) -> bool {
+        self.apps[name].lifetime.is_some_and(|lifetime| lifetime < DAY)
+    }
+
+    /// Checks the volumes whose copies a card is about to delete as a whole.
+    pub fn check_forgotten(&mut self, names: &[String]) {
+        for name in names {
+            self.check(self.was_deleted_on_first_day(name), || {
+                format!("the last generation of {name} is deleted for space")
+            });
+        }
+    }
+
     /// Checks the reason for which a card is about to delete a generation of a volume.
     pub fn check_deletion_for_space(&mut self, card: usize, name: &str) {
-        let waiting = self.waiting_on(card);
+        let mut waiting = self.waiting_on(card);
+        waiting.retain(|(volume, _)| !self.was_deleted_on_first_day(volume));
         let is_for_itself = waiting.iter().any(|(volume, _)| *volume == name);
         let wanted: u64 = waiting.iter().map(|(_, bytes)| 2 * bytes).sum();
+
+        let space = self.cards[card].space();
+        let percent = space.capacity / 100;
+        let is_too_little = space.copies + wanted + percent > space.capacity / 3
+            || space.free < wanted + 12 * percent;
+        let is_needed = (!waiting.is_empty() && is_too_little)
+            || space.copies > space.capacity / 3
+            || space.free < nearly_full(space.capacity);
+        self.check(is_needed, || format!("{name} has lost a generation for nothing: {space:?}"));
 
         self.check(self.apps[name].shape != Shape::Small || is_for_itself, || {
             format!("the small volume {name} has lost a generation for another")
         });
 
-        let space = self.cards[card].space();
-        let is_limit_near = space.copies + wanted + space.capacity / 100 > space.capacity / 3;
-        let images = self.cards[card].unused_images;
-        self.check(is_limit_near || images == 0, || {
-            format!("{images} bytes of unused images have cost {name} a generation: {space:?}, {wanted} wanted")
+        let mut stored = self.cards[card].repositories.iter();
+        let has_first_day_copy = stored
+            .any(|(name, repository)| self.is_gone_since_first_day(name) && repository.bytes() > 0);
+        self.check(!has_first_day_copy, || {
+            format!("{name} has lost a generation beside the copy of a tried app or a CI run")
         });
+    }
+
+    fn is_gone_since_first_day(&self, name: &str) -> bool {
+        self.was_deleted_on_first_day(name) && !self.state.volumes.contains_key(name)
     }
 
     /// Returns the space that a repository could give up beyond doubt.
     fn surplus(&self, capacity: u64, name: &str, repository: &StoredRepository) -> u64 {
-        let Some((_, newest)) = repository.generations.last() else { return 0 };
+        if self.is_gone_since_first_day(name) {
+            return repository.bytes();
+        }
         if self.apps[name].shape == Shape::Shrinking {
             return 0;
         }
-        let surplus = repository.bytes().saturating_sub(total(newest) / 8 * 9);
+
+        let times = repository.generations.iter().map(|(generation, _)| generation.time);
+        let Some(reach) = times.filter(|time| *time <= self.state.now - 2 * DAY).max() else {
+            return 0;
+        };
+        let needed = total(&repository.needed_by(|generation| generation.time >= reach));
+        let surplus = repository.bytes().saturating_sub(needed / 8 * 9);
         if surplus > capacity / 100 { surplus } else { 0 }
     }
 
@@ -103,12 +141,18 @@ impl Home {
         let promised: u64 = self.waiting_on(card).iter().map(|(_, bytes)| bytes).sum();
 
         for name in self.refused_on(card).iter().filter(|name| !refused_before.contains(name)) {
+            if self.was_deleted_on_first_day(name) {
+                continue;
+            }
             self.counts.refusals += 1;
             let repository = self.state.record(name).repository(&target);
             let needed = repository.and_then(|it| it.space_request).unwrap().bytes + promised;
 
             let fits_in_limit = space.copies - surplus + needed + percent < space.capacity / 3;
-            let freeable = space.free + surplus + self.cards[card].unused_images;
+            let is_small = self.apps[name].shape == Shape::Small;
+            self.counts.small_refusals +=
+                u64::from(is_small && space.free >= needed + 12 * percent);
+            let freeable = space.free + surplus;
             self.check(!fits_in_limit || freeable < needed + 12 * percent, || {
                 format!("{target} has refused {name}, although {needed} bytes fit in {space:?} after {surplus} are freed")
             });
@@ -123,9 +167,6 @@ impl Home {
         self.check_headline();
 
         let largest = self.cards.iter().map(|card| card.capacity).max().unwrap_or(0);
-        if !self.has_limit() && self.upgrade == Upgrade::ByChance {
-            self.counts.wasted_bytes = 0;
-        }
         let tolerated = self.counts.written_bytes / 10 + largest;
         self.check(self.counts.wasted_bytes <= tolerated, || {
             "failed backups keep writing to the cards".to_owned()
@@ -135,9 +176,8 @@ impl Home {
     fn check_card(&mut self, card: usize) {
         let target = self.target_of(card);
         let space = self.cards[card].space();
-        let is_upgraded = self.has_limit() || self.upgrade == Upgrade::Never;
         let inherited = &mut self.cards[card].inherited_bytes;
-        *inherited = if is_upgraded { space.copies.min(*inherited) } else { space.copies };
+        *inherited = space.copies.min(*inherited);
 
         let limit = (space.capacity / 3).max(*inherited);
         self.check(space.copies <= limit, || format!("the copies on {target} exceed the limit"));
@@ -147,7 +187,7 @@ impl Home {
         self.check(space.copies <= space.capacity / 3 || !could_give_back, || {
             format!("old generations keep {target} above the limit")
         });
-        self.check(space.free >= space.capacity / 100 * 15 || !could_give_back, || {
+        self.check(space.free >= nearly_full(space.capacity) || !could_give_back, || {
             format!("old generations crowd {target}")
         });
     }

@@ -56,6 +56,8 @@ pub enum Shape {
     Shrinking,
     /// It is the workspace of one run of a CI system.
     Workspace,
+    /// It belongs to an app that the owner tries for some minutes.
+    Tried,
 }
 
 /// The files of one volume.
@@ -70,6 +72,8 @@ pub struct App {
     pub last_copied: Option<(String, u64)>,
     /// The generation on a card from before its latest loss, with the size of its files.
     pub before_loss: Option<(String, u64)>,
+    /// The seconds for which its claim existed, once that is deleted.
+    pub lifetime: Option<i64>,
 }
 
 impl App {
@@ -82,6 +86,7 @@ impl App {
             past: Vec::new(),
             last_copied: None,
             before_loss: None,
+            lifetime: None,
         };
         app.add(PIECES);
         app
@@ -109,6 +114,19 @@ impl App {
         self.add(PIECES);
     }
 
+    /// Deletes the oldest fifth of its files.
+    pub fn delete_a_fifth(&mut self) {
+        for _ in 0..self.pieces.len() / 5 {
+            self.pieces.pop_first();
+        }
+    }
+
+    /// Replaces the content of all its files, which keep their size.
+    pub fn overwrite(&mut self) {
+        let count = std::mem::take(&mut self.pieces).len();
+        self.add(count as u64);
+    }
+
     /// Makes the changes between two backups.
     pub fn run(&mut self, random: &mut Random) {
         match self.shape {
@@ -129,7 +147,7 @@ impl App {
                 self.add(1);
             }
             Shape::Shrinking if random.is_one_in(5) => self.add(1),
-            Shape::Growing | Shape::Shrinking | Shape::Workspace => {}
+            Shape::Growing | Shape::Shrinking | Shape::Workspace | Shape::Tried => {}
         }
     }
 
@@ -142,6 +160,14 @@ impl App {
     pub fn file_bytes(&self) -> u64 {
         total(&self.pieces) * if self.shape == Shape::Rewritten { 3 } else { 1 }
     }
+}
+
+/// Files that the owner has deleted or overwritten.
+pub struct Mistake {
+    pub volume: String,
+    pub time: i64,
+    /// The part of them that had been in the copies for days.
+    pub lost: Pieces,
 }
 
 /// A restic repository.

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use super::data::{App, Shape, StoredRepository};
+use super::data::{App, Shape};
 use super::home::Home;
+use crate::new_volumes;
 use crate::postponement::{self, Ending, Obstacle, Step};
 use crate::state::ClaimFacts;
 
@@ -28,10 +29,12 @@ impl Home {
         let uid = name.to_owned();
         let facts = ClaimFacts { uid, revision: 1, is_deleted: true, ..ClaimFacts::default() };
         self.state.claims.insert(claim.clone(), facts);
-        let step = self.step(name, Duration::ZERO).filter(|_| self.has_limit());
+        let step = self.step(name, Duration::ZERO);
         self.state.claims.remove(&claim);
 
         self.counts.deletions += 1;
+        let lifetime = self.state.now - self.state.volumes[name].created_at;
+        self.apps.get_mut(name).unwrap().lifetime = Some(lifetime);
         if step == Some(Step::Postpone) {
             let volume = self.state.volumes.get_mut(name).unwrap();
             volume.is_postponed = true;
@@ -40,6 +43,10 @@ impl Home {
             self.check_ending(name, ending);
         }
         self.state.volumes.remove(name);
+
+        let Some((mut record, revision)) = self.state.records.remove(name) else { return };
+        new_volumes::note_deletion(&self.state, name, &mut record);
+        self.state.records.insert(name.to_owned(), (record, revision));
     }
 
     fn wait_for_last_copy(&mut self, name: &str) -> Option<Ending> {
@@ -83,13 +90,5 @@ impl Home {
         self.state.now += RUN_SECONDS;
         self.work_until_idle();
         self.delete_claim(&name);
-
-        let of_ci = |(name, _): &(&String, _)| self.apps[*name].shape == Shape::Workspace;
-        let repositories = self.cards.iter().flat_map(|card| &card.repositories).filter(of_ci);
-        let taken: u64 = repositories.map(|(_, it)| StoredRepository::bytes(it)).sum();
-        let smallest = self.cards.iter().map(|card| card.capacity).min().unwrap_or(0);
-        self.check(taken <= smallest / 30 + 2 * workspace, || {
-            format!("the claims of the CI system take {taken} bytes")
-        });
     }
 }

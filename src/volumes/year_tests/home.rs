@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::data::{App, Random, Shape, StoredRepository};
-use crate::budget::{ImageCollection, PruningNotes};
+use super::data::{App, Mistake, Random, Shape, StoredRepository};
+use crate::budget::PruningNotes;
 use crate::card_space::CardSpace;
-use crate::records::{BackupTarget, BoardSurvey, CardUsage};
+use crate::records::{BackupTarget, BoardSurvey};
 use crate::state::{Volume, VolumeClusterState};
 use crate::{old_copies, report, tests};
 use k3s_server_appliance::conditions::Kind;
@@ -20,11 +20,14 @@ pub const DAY: i64 = 86_400;
 /// The share of free space up to which the kubelet deletes unused images.
 const AFTER_COLLECTION_PERCENT: u64 = 20;
 
-/// Whether a home begins with 0.11.0, and when it is upgraded.
+/// The day on which some homes move to smaller cards, whose limit their copies may exceed.
+const MOVING_DAY: i64 = 40;
+
+/// Whether the stores apply the limit. The homes without it show that the checks can fail.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Upgrade {
-    ByChance,
-    Never,
+pub enum Stores {
+    WithLimit,
+    WithoutLimit,
 }
 
 /// The card of a server, with what its store remembers.
@@ -35,18 +38,16 @@ pub struct Card {
     pub own_bytes: u64,
     own_growth: u64,
     pub unused_images: u64,
-    pub placeholder: u64,
     pub repositories: BTreeMap<String, StoredRepository>,
     pub notes: PruningNotes,
-    pub images: ImageCollection,
-    /// The space that its copies took at the upgrade, as long as that is above the limit.
+    /// The space that its copies took on the previous card, as long as that is above the limit.
     pub inherited_bytes: u64,
 }
 
 impl Card {
     pub fn space(&self) -> CardSpace {
         let copies = self.repositories.values().map(StoredRepository::bytes).sum();
-        let used = self.own_bytes + self.unused_images + self.placeholder + copies;
+        let used = self.own_bytes + self.unused_images + copies;
         CardSpace { capacity: self.capacity, free: self.capacity.saturating_sub(used), copies }
     }
 
@@ -61,8 +62,16 @@ impl Card {
 
     pub fn restart_store(&mut self) {
         self.notes = PruningNotes::default();
-        self.images = ImageCollection::default();
-        self.placeholder = 0;
+    }
+
+    /// Moves the copies to a card that has three quarters of the size, and as much less other data.
+    fn shrink(&mut self) {
+        for bytes in [&mut self.capacity, &mut self.own_bytes, &mut self.own_growth] {
+            *bytes = *bytes / 4 * 3;
+        }
+        self.unused_images = 0;
+        self.inherited_bytes = self.space().copies;
+        self.restart_store();
     }
 }
 
@@ -72,8 +81,15 @@ pub struct Counts {
     pub backups: u64,
     pub deleted_for_space: u64,
     pub refusals: u64,
+    /// The refusals of a small volume for the limit, and not for the free space.
+    pub small_refusals: u64,
     pub deletions: u64,
     pub last_copies: u64,
+    pub mistakes: u64,
+    /// The mistakes that could not be undone for two days.
+    pub lasting_mistakes: u64,
+    pub steps: u64,
+    pub steps_with_warning: u64,
     pub written_bytes: u64,
     /// The bytes that failed backups have written.
     pub wasted_bytes: u64,
@@ -88,18 +104,20 @@ pub struct Home {
     /// The apps by the name of their volume, including the deleted ones.
     pub apps: BTreeMap<String, App>,
     pub began_at: i64,
-    /// The time until which the stores and the agents are those of 0.11.0.
-    pub upgrade_at: i64,
-    pub upgrade: Upgrade,
+    stores: Stores,
+    /// The time at which it moves to smaller cards, if it has yet to.
+    moves_at: Option<i64>,
     /// Whether the owner follows the printed fixes.
     is_owner_attentive: bool,
     has_ci_system: bool,
+    /// The mistakes of the last two days.
+    pub mistakes: Vec<Mistake>,
     pub counts: Counts,
     pub violation: Option<String>,
 }
 
 impl Home {
-    pub fn new(seed: u64, upgrade: Upgrade) -> Self {
+    pub fn new(seed: u64, stores: Stores) -> Self {
         let mut random = Random(seed);
         let mut state = tests::cluster();
         state.volumes.clear();
@@ -111,7 +129,7 @@ impl Home {
         let steps = 365 * DAY.unsigned_abs() / u64::from(policy.interval_seconds);
         let usual_size = random.pick(&[8, 16, 32, 32, 64, 128, 256, 500]);
         let mut cards = Vec::new();
-        for board in &state.boards {
+        for _ in &state.boards {
             let size = if random.is_one_in(4) { random.pick(&[16, 64, 500]) } else { usual_size };
             let percent = size * GB / 100;
             cards.push(Card {
@@ -120,18 +138,13 @@ impl Home {
                 own_growth: random.pick(&[5, 20, 40, 60]) * percent / steps,
                 ..Card::default()
             });
-            let usage = CardUsage { limit: size * GB / 3, ..CardUsage::default() };
-            state.cards.insert(board.name.clone(), usage);
         }
 
-        let days_before_upgrade = if random.is_one_in(3) { 40 } else { 0 };
+        let moves_at = if random.is_one_in(3) { Some(state.now + MOVING_DAY * DAY) } else { None };
         let mut home = Self {
             began_at: state.now,
-            upgrade_at: match upgrade {
-                Upgrade::ByChance => state.now + days_before_upgrade * DAY,
-                Upgrade::Never => i64::MAX,
-            },
-            upgrade,
+            stores,
+            moves_at,
             is_owner_attentive: random.is_one_in(2),
             has_ci_system: seed % 2 == 1,
             random,
@@ -139,6 +152,7 @@ impl Home {
             cards,
             disk: BTreeMap::new(),
             apps: BTreeMap::new(),
+            mistakes: Vec::new(),
             counts: Counts::default(),
             violation: None,
         };
@@ -152,14 +166,13 @@ impl Home {
     pub fn summary(&self) -> String {
         let sizes: Vec<_> = self.cards.iter().map(|card| card.capacity / GB).collect();
         let mut shapes: Vec<_> = self.apps.values().map(|app| app.shape).collect();
-        shapes.retain(|shape| *shape != Shape::Workspace);
+        shapes.retain(|shape| !matches!(shape, Shape::Workspace | Shape::Tried));
         let has_disk = self.state.second_target().is_some();
-        let upgrade_day = self.upgrade_at.saturating_sub(self.began_at) / DAY;
-        format!("{sizes:?} GB, {shapes:?}, disk {has_disk}, day {upgrade_day}, {:?}", self.counts)
+        format!("{sizes:?} GB, {shapes:?}, disk {has_disk}, {:?}", self.counts)
     }
 
-    pub const fn has_limit(&self) -> bool {
-        self.state.now >= self.upgrade_at
+    pub fn has_limit(&self) -> bool {
+        self.stores == Stores::WithLimit
     }
 
     pub fn interval(&self) -> i64 {
@@ -243,6 +256,10 @@ impl Home {
             self.install_any();
         }
 
+        if self.moves_at.take_if(|time| *time <= self.state.now).is_some() {
+            self.cards.iter_mut().for_each(Card::shrink);
+        }
+
         for (card, board) in self.cards.iter_mut().zip(&mut self.state.boards) {
             // The kubelet would evict the apps of a card that is fuller.
             let spare = card.space().free.saturating_sub(card.capacity / 100 * 6);
@@ -269,7 +286,7 @@ impl Home {
         }
     }
 
-    /// Deletes an app now and then, and runs the CI system about once a week.
+    /// Deletes or tries an app now and then, and runs the CI system about once a week.
     fn delete_claims(&mut self) {
         let steps_per_day = (DAY / self.interval()).unsigned_abs();
         if self.random.is_one_in(150 * steps_per_day) && self.state.volumes.len() > 1 {
@@ -277,8 +294,11 @@ impl Home {
             self.apps.get_mut(&name).unwrap().run(&mut self.random);
             self.delete_claim(&name);
         }
-        if self.has_ci_system && self.has_limit() && self.random.is_one_in(7 * steps_per_day) {
+        if self.has_ci_system && self.random.is_one_in(7 * steps_per_day) {
             self.run_ci_job();
+        }
+        if self.random.is_one_in(60 * steps_per_day) {
+            self.try_app();
         }
     }
 
@@ -306,8 +326,12 @@ impl Home {
             self.pass_interval();
             self.work_until_idle();
             self.check_step();
+            self.check_mistakes();
             self.delete_claims();
 
+            if self.random.is_one_in((30 * DAY / self.interval()).unsigned_abs()) {
+                self.make_mistake();
+            }
             if self.is_owner_attentive && self.random.is_one_in(20) {
                 self.follow_fixes();
             }

@@ -1,6 +1,7 @@
 //! The limit that all copies on a card share, and the ways in which a card gives space back.
 //!
-//! The cards have about 180 MiB, so their limit is about 60 MiB.
+//! The cards have about 180 MiB, so their limit is about 60 MiB. No generation here is two days
+//! old, so each volume keeps its oldest one.
 
 use std::path::Path;
 
@@ -73,7 +74,7 @@ fn volume_that_replaces_its_files_gives_up_its_oldest_generations_and_a_small_on
         assert!(stored_bytes(&lab) <= limit(&lab));
     }
 
-    assert_eq!(lab.generations(), [3, 4, 5, 6]);
+    assert_eq!(lab.generations(), [1, 4, 5, 6]);
     assert_eq!(lab.state().record(SMALL).generations()[0].number, 1);
     let listed = lab.cluster.any().run(&["volume", "list"]);
     assert!(listed.contains("OLDEST COPY") && listed.contains("MiB on pi-1."), "{listed}");
@@ -99,17 +100,17 @@ fn card_without_a_free_block_gives_space_back_by_itself_despite_a_power_cut() {
     let mut agent = lab.paused_agent(RECEIVER);
     lab.cut_power(RECEIVER, || agent.kill());
 
-    wait_for_generations(&lab, &[3]);
-    assert!(stored_bytes(&lab) < 14 << 20);
+    wait_for_generations(&lab, &[1, 3]);
+    assert!(stored_bytes(&lab) < 26 << 20);
     lab.with_restic(RECEIVER, "restic --no-lock check --read-data");
     assert_restores(&mut lab);
 }
 
 #[test]
 fn lower_retention_frees_space_on_a_nearly_full_card_at_once() {
-    let lab = with_three_recordings(Lab::new(2, "").with_slow_kubelet());
+    let lab = with_three_recordings(Lab::new(2, ""));
     let card = lab.card(RECEIVER);
-    fill(&card, "other", 8);
+    fill(&card, "other", 11);
 
     lab.succeeds(&["enable", "--keep=1"]);
     lab.succeeds(&["backup"]);
@@ -119,33 +120,13 @@ fn lower_retention_frees_space_on_a_nearly_full_card_at_once() {
 }
 
 #[test]
-fn unused_images_cost_no_generation() {
-    let lab = with_three_recordings(Lab::new(2, "").with_slow_kubelet());
-    let card = lab.card(RECEIVER);
-    shell(&card, "fallocate -l 30M images");
-    fill(&card, "other", 17);
-
-    shell(&lab.volume(OWNER), "head -c 12M /dev/urandom >recording");
-    let command = lab.start(&["backup"]);
-    until("the card is so full that the kubelet deletes unused images", || {
-        lab.work_everywhere();
-        free_percent(&card) < 16
-    });
-    assert_eq!(lab.generations(), [1, 2, 3]);
-    shell(&card, "rm images");
-
-    let (is_done, printed) = lab.finish(command);
-    assert!(is_done, "{printed}");
-    assert_eq!(lab.generations(), [1, 2, 3, 4]);
-    assert!(free_percent(&card) >= 26, "the store has released what it took");
-}
-
-#[test]
 fn card_above_the_limit_keeps_the_newest_generation_and_the_last_of_a_deleted_claim() {
-    let lab = Lab::new(2, "");
+    let mut lab = Lab::new(2, "");
     lab.add_claim(SMALL, "deleted");
     shell(&lab.card(OWNER), "head -c 12M /dev/urandom >storage/pvc-2/film");
-    let mut lab = with_three_recordings(lab);
+    lab.enable(&[]);
+    record(&lab);
+    record(&lab);
     let last_of_deleted = lab.state().record(SMALL).last_generation().cloned().unwrap();
     lab.delete_volume(SMALL);
 
@@ -154,7 +135,7 @@ fn card_above_the_limit_keeps_the_newest_generation_and_the_last_of_a_deleted_cl
                    mkfs.ext4 -q -m 0 -d old card.img 72M; umount old";
     lab.swap_card(RECEIVER, smaller);
 
-    wait_for_generations(&lab, &[3]);
+    wait_for_generations(&lab, &[1, 3]);
     assert!(stored_bytes(&lab) > limit(&lab));
     let kept = lab.state().record(SMALL).last_generation().cloned().unwrap();
     assert_eq!(kept.id, last_of_deleted.id);
@@ -163,7 +144,7 @@ fn card_above_the_limit_keeps_the_newest_generation_and_the_last_of_a_deleted_cl
     lab.type_printed(&refusal, 0);
     until("the refused backup follows by itself", || {
         lab.work_everywhere();
-        lab.generations() == [3, 4] && lab.condition_ids().is_empty()
+        lab.generations() == [1, 3, 4] && lab.condition_ids().is_empty()
     });
     assert_restores(&mut lab);
 }

@@ -4,7 +4,6 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use k3s_server::client::{ClientTarget, block_on};
 use k3s_server::k3s::objects::schema::{self, PersistentVolume};
@@ -12,7 +11,7 @@ use k3s_server::k3s::objects::{self, Object as _, stored};
 use k3s_server::pki::ClientPaths;
 use k3s_server::proto::etcdserverpb::kv_client::KvClient;
 use k3s_server::proto::etcdserverpb::{PutRequest, RangeRequest};
-use k3s_server::timings::{SMALL, Timings};
+use k3s_server::timings::SMALL;
 use k3s_server::volumes::state::VolumeClusterState;
 use k3s_server::volumes::survey;
 use nix::sched::{CloneFlags, unshare};
@@ -55,8 +54,6 @@ exit $status
 
 pub struct Lab {
     stores: Vec<Option<Process>>,
-    /// The time for which a store waits until the kubelet has deleted unused images.
-    image_collection: Duration,
     pub cluster: Cluster,
 }
 
@@ -120,7 +117,7 @@ impl Lab {
             shell(&machine.dir, "mkdir run scratch card");
         });
         let stores = (0..servers).map(|_| None).collect();
-        let mut lab = Self { stores, image_collection: Duration::ZERO, cluster };
+        let mut lab = Self { stores, cluster };
         shell(lab.cluster.dir(), "mkdir mounted bin; echo 0 >bin/pause-after");
         let shim = lab.cluster.dir().join("bin/bwrap");
         fs::write(shim.with_file_name("cheap_init.py"), include_str!("cheap_init.py")).unwrap();
@@ -134,12 +131,6 @@ impl Lab {
     /// Lets restic create the repositories, with its real and slow key derivation.
     pub fn with_real_keys(self) -> Self {
         shell(self.cluster.dir(), "rm bin/cheap_init.py");
-        self
-    }
-
-    /// Lets the stores wait for the kubelet as long as on a board. Otherwise they do not wait.
-    pub const fn with_slow_kubelet(mut self) -> Self {
-        self.image_collection = Timings::usual().image_collection;
         self
     }
 
@@ -288,8 +279,6 @@ impl Lab {
         until("the store's settings", || settings.exists());
         let mut command = program();
         command.args(["volume", "store"]).arg(settings).arg(self.card(board).join("store"));
-        command
-            .env("K3S_SERVER_TEST_IMAGE_COLLECTION", self.image_collection.as_secs().to_string());
         let mut store = Process::start(command.env(SMALL, "1"), &self.dir(board).join("store.log"));
         store.wait_for_port(&self.cluster.machines[board].at(2382));
         self.stores[board] = Some(store);
@@ -352,6 +341,12 @@ impl Lab {
             command.has_ended()
         });
         (command.ended().success(), command.printed())
+    }
+
+    /// Runs `volume get` or `volume files`, which need restic and no agent.
+    pub fn read_copy(&self, arguments: &[&str]) -> CommandResult {
+        let mut command = self.cluster.any().program(&[&["volume"], arguments].concat());
+        CommandResult::of(command.env("PATH", std::env::var("PATH").unwrap()))
     }
 
     pub fn succeeds(&self, arguments: &[&str]) -> String {

@@ -3,10 +3,12 @@
 use k3s_server::client::block_on;
 use k3s_server::k3s::objects::schema::{PersistentVolume, PersistentVolumeClaim, Time};
 use k3s_server::k3s::objects::{self, Object as _};
+use k3s_server::versions::FORMAT_HOLD_KEY;
 use k3s_server::volumes::annotations::BACKUP;
 use k3s_server::volumes::records::{LastCopyResult, RECORD_PREFIX};
 use prost::Message as _;
 
+use super::budget::fill;
 use super::lab::{CLAIM, Lab, OWNER, RECEIVER, VOLUME, envelope, fingerprint, shell};
 use crate::support::machine::until;
 
@@ -133,6 +135,17 @@ fn half_deleted_directory_does_not_become_the_newest_generation() {
 }
 
 #[test]
+fn claim_gets_its_last_copy_after_an_upgrade_that_was_cancelled() {
+    let lab = with_copy(2);
+    // Such an upgrade leaves this key until a later one succeeds.
+    lab.put(FORMAT_HOLD_KEY, b"");
+
+    delete_claim(&lab, "first", "echo last >>data");
+
+    assert!(matches!(wait_for_end(&lab, "first"), Some(LastCopyResult::Generation(_))));
+}
+
+#[test]
 fn copies_that_are_forgotten_right_after_the_deletion_include_the_last_one() {
     let lab = with_copy(2);
     delete_claim(&lab, "first", "echo last >>data");
@@ -160,7 +173,7 @@ fn pass_ten_minutes(lab: &Lab) {
 }
 
 #[test]
-fn new_volume_gets_an_early_copy_only_if_it_has_changed() {
+fn new_volume_gets_an_early_copy_only_if_it_has_changed_and_there_is_free_space() {
     let lab = with_copy(2);
 
     pass_ten_minutes(&lab);
@@ -168,5 +181,13 @@ fn new_volume_gets_an_early_copy_only_if_it_has_changed() {
 
     shell(&lab.volume(OWNER), "echo row >>data");
     pass_ten_minutes(&lab);
+    assert_eq!(lab.generations(), [1, 2]);
+
+    fill(&lab.card(RECEIVER), "other", 13);
+    shell(&lab.volume(OWNER), "head -c 5M /dev/urandom >model");
+    pass_ten_minutes(&lab);
+    until("the board has reported", || !lab.state().record(VOLUME).repositories[0].is_running);
+    let repository = lab.state().record(VOLUME).repositories[0].clone();
+    assert_eq!((repository.space_request, repository.failure), (None, None));
     assert_eq!(lab.generations(), [1, 2]);
 }

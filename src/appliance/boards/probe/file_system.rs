@@ -10,11 +10,9 @@ use rustix::io::Errno;
 
 use super::files::WriteFault;
 use super::mounts::UsedMount;
+use k3s_server_base::limits::nearly_full_below;
 use k3s_server_k3s::storage::disks;
 use k3s_server_k3s::storage::disks::is_local;
-
-/// The free space below which a file system is nearly full, unless a tenth of it is less.
-const LOW_SPACE_BYTES: u64 = 4 << 30;
 
 /// The interval between two test writes.
 const WRITE_INTERVAL: Duration = Duration::from_mins(15);
@@ -43,7 +41,7 @@ pub(super) enum Shortage {
 
 /// Returns whether space is short. The limit is higher for leaving that state.
 fn shortage(free: u64, total: u64, was_short: bool) -> Option<Shortage> {
-    let limit = (total / 10).min(LOW_SPACE_BYTES);
+    let limit = nearly_full_below(total);
     let degree = if free <= limit / 100 { Shortage::Full } else { Shortage::NearlyFull };
     (free < if was_short { limit + limit / 4 } else { limit }).then_some(degree)
 }
