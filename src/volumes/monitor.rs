@@ -29,7 +29,7 @@ use crate::store::StoreSettings;
 use crate::{jobs, policy, schedule, secrets, survey, trial};
 use k3s_server_appliance::boards::ReportedBoard;
 use k3s_server_appliance::boards::record::RevisedRecord;
-use k3s_server_appliance::boards::volume_jobs::{AgentRequest, VolumeJobs};
+use k3s_server_appliance::boards::volume_jobs::VolumeJobs;
 use k3s_server_appliance::conditions::formatting::unix;
 use k3s_server_appliance::conditions::{Condition, Kind, Severity, VolumeReport};
 use k3s_server_appliance::feature_client::{FeatureClient, Leadership};
@@ -37,7 +37,6 @@ use k3s_server_base::env::{Env, host, small_file};
 use k3s_server_base::timings::Timings;
 use k3s_server_base::{run_dir, task_health};
 use k3s_server_cluster::client::ClientTarget;
-use k3s_server_cluster::token::AuthorityHash;
 use k3s_server_k3s::objects::secret::{self, SecretError};
 use k3s_server_k3s::storage::disks;
 use k3s_server_settings::config::S3Texts;
@@ -416,16 +415,7 @@ fn start_agent(
     reports: &[ReportedBoard],
     datastore: &ClientTarget,
 ) -> Result<()> {
-    let name = &local.member.name;
-    let authority = fs::read(&datastore.files.authority).cannot("read the CA certificate")?;
-    let local_first = [local].into_iter().chain(reports.iter().filter(|report| !report.is_own));
-
-    let request = AgentRequest {
-        board: name.clone(),
-        key: secrets::key_of_server(datastore, name)?,
-        authority: AuthorityHash::of(&authority).to_string(),
-        servers: local_first.flat_map(|server| server.member.peer_urls.clone()).collect(),
-    };
+    let request = secrets::credentials_of_server(datastore, local, reports)?;
     request.submit().cannot("start the volume agent")
 }
 

@@ -20,11 +20,12 @@ use sha2::{Digest as _, Sha256};
 
 use crate::failure::{Context as _, Result};
 use crate::records::{BackupPolicy, BackupTarget};
-use k3s_server_appliance::boards::ReportSection;
 use k3s_server_appliance::boards::record::ClusterRecord;
+use k3s_server_appliance::boards::volume_jobs::AgentRequest;
+use k3s_server_appliance::boards::{ReportSection, ReportedBoard};
 use k3s_server_base::env::{Env, host};
 use k3s_server_cluster::client::ClientTarget;
-use k3s_server_cluster::token::{Password, sealed};
+use k3s_server_cluster::token::{AuthorityHash, Password, sealed};
 use k3s_server_data::restore::trial;
 use k3s_server_settings::config::Config;
 
@@ -266,6 +267,23 @@ pub fn digest(key: &str) -> String {
 /// Returns the key with which the agent on the named server authenticates.
 pub fn key_of_server(datastore: &ClientTarget, name: &str) -> Result<String> {
     Ok(ClusterKey::beside(datastore)?.sign(AGENT_KEY, name))
+}
+
+/// Returns what the server `local` needs in order to call the stores of all `servers`.
+pub fn credentials_of_server(
+    datastore: &ClientTarget,
+    local: &ReportedBoard,
+    servers: &[ReportedBoard],
+) -> Result<AgentRequest> {
+    let authority = fs::read(&datastore.files.authority).cannot("read the CA certificate")?;
+    let local_first = [local].into_iter().chain(servers.iter().filter(|server| !server.is_own));
+
+    Ok(AgentRequest {
+        board: local.member.name.clone(),
+        key: key_of_server(datastore, &local.member.name)?,
+        authority: AuthorityHash::of(&authority).to_string(),
+        servers: local_first.flat_map(|server| server.member.peer_urls.clone()).collect(),
+    })
 }
 
 #[cfg(test)]

@@ -20,6 +20,7 @@ mod as_root {
     mod damage;
     mod defaults;
     mod discovery;
+    mod files;
     mod history;
     mod lab;
     mod last_copies;
@@ -33,5 +34,6 @@ mod as_root {
     mod secrets;
     mod targets;
     mod trial;
+    mod two_days;
     mod waiting;
 }

@@ -1,5 +1,7 @@
 //! `k3s-server volume`: backs up, lists and restores the volumes of the storage class `local-path`.
 
+mod files;
+mod generation;
 mod list;
 
 use std::fs;
@@ -7,10 +9,9 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args, Subcommand};
-use jiff::civil::DateTime;
-use jiff::tz::TimeZone;
-use jiff::{Span, SpanRelativeTo, Timestamp};
+use jiff::{Span, SpanRelativeTo};
 
+use self::generation::parse_choice;
 use super::call::CommandContext;
 use super::failure::{CommandFailure, failed};
 use super::options::{OutputFormat, TargetFlags, TextOrJson};
@@ -73,6 +74,14 @@ pub(super) enum VolumeSubcommand {
     /// its newest copy. The claims of one app are restored and moved together. An existing
     /// directory is renamed and kept.
     Restore(VolumeRestoreArgs),
+    /// List a directory in a copy of a volume
+    Files(files::FilesArgs),
+    /// Copy a file or a directory out of a copy of a volume
+    ///
+    /// This stops no app, and changes no volume and no copy. It also works for a deleted claim. The
+    /// files keep their paths below the directory, and their owners, modes and times. Put `--`
+    /// before a path that begins with a dash.
+    Get(files::GetArgs),
     /// End the notice on the earlier data of a recreated claim; nothing is deleted
     ///
     /// Without a claim or a namespace, this ends the notice on copies that this cluster cannot
@@ -232,23 +241,6 @@ fn parse_disk(text: &str) -> Result<BackupTarget, &'static str> {
     Ok(BackupTarget::Disk { server: server.to_owned(), path: path.into() })
 }
 
-fn parse_choice(text: &str) -> Result<GenerationChoice, &'static str> {
-    if let Ok(number) = text.parse() {
-        return Ok(GenerationChoice::Number(number));
-    }
-    if let Some(id) = text.strip_prefix("id:") {
-        let id = u32::from_str_radix(id, 16).or(Err("expected eight hexadecimal digits after id:"));
-        return id.map(GenerationChoice::Id);
-    }
-    // `volume list` prints times to the minute, and such a time must select its generation.
-    let civil = text.trim_end_matches(" UTC").parse::<DateTime>();
-    let civil = civil.and_then(|time| TimeZone::UTC.to_timestamp(time));
-    let time = text.parse::<Timestamp>().or(civil).map(|time| time.as_second());
-    let expected = "expected a generation's number, or a time such as \"2026-03-01 14:00\"";
-    time.map(|time| GenerationChoice::NotAfter(if time % 60 == 0 { time + 59 } else { time }))
-        .or(Err(expected))
-}
-
 impl From<VolumeRestoreArgs> for RestoreCommand {
     fn from(args: VolumeRestoreArgs) -> Self {
         Self {
@@ -309,6 +301,8 @@ pub(super) fn run(
             let datastore = call.connection(&args.target)?;
             restore(&datastore, &args.into(), call.out)
         }
+        VolumeSubcommand::Files(args) => files::list(args, call),
+        VolumeSubcommand::Get(args) => files::get(args, call),
         VolumeSubcommand::Dismiss { target, claim, namespace } => {
             let scope = RestoreCommand { claim, namespace, ..RestoreCommand::default() };
             let text =
@@ -535,21 +529,6 @@ async fn enable(
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn time_as_the_list_prints_it_selects_the_whole_minute() {
-        let minute = "2026-03-01T14:00:00Z".parse::<Timestamp>().unwrap().as_second();
-        for (text, expected) in [
-            ("id:0000abcd", GenerationChoice::Id(0xabcd)),
-            ("3", GenerationChoice::Number(3)),
-            ("2026-03-01 14:00", GenerationChoice::NotAfter(minute + 59)),
-            ("2026-03-01 14:00 UTC", GenerationChoice::NotAfter(minute + 59)),
-            ("2026-03-01T15:00:10+01:00", GenerationChoice::NotAfter(minute + 10)),
-        ] {
-            assert_eq!(parse_choice(text), Ok(expected), "{text}");
-        }
-        assert!(parse_choice("yesterday").is_err());
-    }
 
     #[test]
     fn interval_may_have_days() {

@@ -11,7 +11,7 @@ use super::restic::{Restic, RestoredSnapshot};
 use super::{omissions, sandbox};
 use crate::failure::{Context as _, Result, VolumeFailure};
 use crate::generations::{ResticSnapshot, StoredGeneration};
-use crate::instant::{self, FreeSpace, REMOVED, SPARSE, SparseFile, VOLUME};
+use crate::instant::{self, FreeSpace, ListedNode, REMOVED, SPARSE, SparseFile, VOLUME};
 use crate::records::Generation;
 use k3s_server_appliance::conditions::formatting::size;
 
@@ -20,9 +20,46 @@ pub(super) const RESERVE_PERCENT: u64 = 10;
 
 /// What a restore takes of a file system.
 #[derive(Clone, Copy, Default)]
-struct Needs {
-    bytes: u64,
+pub(super) struct Needs {
+    pub(super) bytes: u64,
     inodes: u64,
+}
+
+/// Adds up what the nodes of a listing need if they have no holes.
+pub(super) struct NeedsCounter {
+    block: u64,
+    /// The files above one block, whose further hard links take no space.
+    large: BTreeSet<(u64, Option<u64>, String)>,
+    pub(super) needs: Needs,
+    pub(super) devices: u64,
+}
+
+impl NeedsCounter {
+    /// Returns a counter for a file system with blocks of this size.
+    pub(super) fn new(block: u64) -> Self {
+        Self { block, large: BTreeSet::new(), needs: Needs::default(), devices: 0 }
+    }
+
+    pub(super) fn add(&mut self, node: &ListedNode) {
+        if node.is_device() {
+            self.devices += 1;
+        }
+        if node.size <= self.block || self.large.insert(node.link_key()) {
+            let bytes = node.size.div_ceil(self.block).saturating_mul(self.block);
+            self.needs.bytes = self.needs.bytes.saturating_add(bytes);
+            self.needs.inodes += 1;
+        }
+    }
+}
+
+/// The part of a generation that is restored.
+pub(super) struct Selection {
+    /// restic's patterns for the paths that are left out.
+    pub(super) excludes: Vec<String>,
+    /// The sparse files among the other paths.
+    pub(super) sparse: Vec<SparseFile>,
+    /// The number of the devices among them.
+    pub(super) devices: u64,
 }
 
 /// Restores both snapshots of a generation into a new directory.
@@ -43,9 +80,9 @@ pub(super) fn fetch(
     let reserve = if staging.starts_with(&link.job.path) { 0 } else { RESERVE_PERCENT };
     let snapshots = restic.snapshots()?;
     let changes = snapshots.iter().find(|snapshot| snapshot.id == stored.changes);
-    let (listed, devices) = inspect_base(restic, base, staging)?;
-    let needs = match numeric_tag(changes, "space").zip(numeric_tag(changes, "inodes")) {
-        Some((bytes, inodes)) => Needs { bytes, inodes },
+    let NeedsCounter { needs: listed, devices, .. } = inspect_base(restic, base, staging)?;
+    let needs = match recorded_needs(changes) {
+        Some(recorded) => recorded,
         // The listing does not show holes, so only the attempt can tell whether the files fit.
         None if restic.restores_holes() => Needs { bytes: 0, ..listed },
         None => listed,
@@ -53,28 +90,61 @@ pub(super) fn fetch(
     check_space(staging, needs, reserve)?;
 
     link.step(format!("restoring generation {number} ({})", size(*bytes)))?;
-    let mut sparse: Vec<SparseFile> = Vec::new();
-    if numeric_tag(changes, "sparse").is_some_and(|count| count > 0) {
-        let list = restic.dump(&stored.changes, &format!("/{SPARSE}"))?;
-        sparse = serde_json::from_slice(&list).cannot("read the list of sparse files")?;
-        SparseFile::limit(&mut sparse);
-    }
-    let paths = sparse.iter().flat_map(|file| &file.paths);
-    let skipped: Vec<_> = paths.map(|path| instant::exclude_pattern(path)).collect();
-
+    let sparse = sparse_files(restic, stored, changes)?;
+    let everything = Selection { excludes: Vec::new(), sparse, devices };
     let watch = || check_not_filling(staging, reserve);
-    restic.restore(&RestoredSnapshot { id: base, devices }, staging, &skipped, &watch)?;
+    restore_snapshots(restic, stored, &everything, staging, &watch)?;
+    sync(staging)
+}
+
+/// Returns what a whole generation needs, if its snapshot of changes says so.
+pub(super) fn recorded_needs(changes: Option<&ResticSnapshot>) -> Option<Needs> {
+    Some(Needs { bytes: numeric_tag(changes, "space")?, inodes: numeric_tag(changes, "inodes")? })
+}
+
+/// Returns the files of a generation that a restore writes by itself.
+pub(super) fn sparse_files(
+    restic: &Restic,
+    stored: &StoredGeneration,
+    changes: Option<&ResticSnapshot>,
+) -> Result<Vec<SparseFile>> {
+    if numeric_tag(changes, "sparse").is_none_or(|count| count == 0) {
+        return Ok(Vec::new());
+    }
+
+    let list = restic.dump(&stored.changes, &format!("/{SPARSE}"))?;
+    let mut sparse = serde_json::from_slice(&list).cannot("read the list of sparse files")?;
+    SparseFile::limit(&mut sparse);
+    Ok(sparse)
+}
+
+/// Writes the selected part of both snapshots below [`VOLUME`] in an empty directory. `watch` is
+/// called at short intervals, and can stop the restore by failing.
+pub(super) fn restore_snapshots(
+    restic: &Restic,
+    stored: &StoredGeneration,
+    selection: &Selection,
+    staging: &Path,
+    watch: &dyn Fn() -> Result<()>,
+) -> Result<()> {
+    let Generation { number, id: base, .. } = &stored.generation;
+    let devices = selection.devices;
+    let mut skipped = selection.excludes.clone();
+    let sparse_paths = selection.sparse.iter().flat_map(|file| &file.paths);
+    skipped.extend(sparse_paths.map(|path| instant::exclude_pattern(path)));
+
+    restic.restore(&RestoredSnapshot { id: base, devices }, staging, &skipped, watch)?;
     sandbox::remove_listed(staging, &restic.dump(&stored.changes, &format!("/{REMOVED}"))?)?;
-    for file in &sparse {
+    for file in &selection.sparse {
         let snapshot = if file.is_changed { &stored.changes } else { base };
-        restic.restore_sparse(snapshot, staging, file, &watch)?;
+        restic.restore_sparse(snapshot, staging, file, watch)?;
     }
     // The agent stages no device.
     restic.restore(
         &RestoredSnapshot { id: &stored.changes, devices: 0 },
         staging,
         &skipped,
-        &watch,
+        watch,
     )?;
 
     if !fs::symlink_metadata(staging.join(VOLUME)).is_ok_and(|top| top.is_dir()) {
@@ -82,7 +152,7 @@ pub(super) fn fetch(
             "generation {number} does not contain a directory"
         )));
     }
-    sync(staging)
+    Ok(())
 }
 
 fn numeric_tag(snapshot: Option<&ResticSnapshot>, name: &str) -> Option<u64> {
@@ -91,7 +161,7 @@ fn numeric_tag(snapshot: Option<&ResticSnapshot>, name: &str) -> Option<u64> {
 
 /// Fails once a running restore has used half of the reserve. The estimate of its size may be too
 /// low, and other apps write too.
-fn check_not_filling(staging: &Path, reserve: u64) -> Result<()> {
+pub(super) fn check_not_filling(staging: &Path, reserve: u64) -> Result<()> {
     let free = FreeSpace::of(staging).cannot("read the free space")?;
     if reserve > 0 && free.bytes_above(reserve / 2) == 0 {
         return Err(VolumeFailure::other("the restore was stopped before it filled the card"));
@@ -132,26 +202,18 @@ pub(super) fn copy_directory(source: &Path, bytes: u64, staging: &Path) -> Resul
     Ok(devices)
 }
 
-/// Returns what a base needs if it has no holes, and the number of its devices.
-fn inspect_base(restic: &Restic, base: &str, staging: &Path) -> Result<(Needs, u64)> {
+fn inspect_base(restic: &Restic, base: &str, staging: &Path) -> Result<NeedsCounter> {
     let block = FreeSpace::of(staging).cannot("read the free space")?.block;
-    let mut needs = Needs::default();
-    let mut devices = 0;
-    let mut large = BTreeSet::new();
+    let mut counter = NeedsCounter::new(block);
     restic.list(base, &mut |node| {
-        if node.is_device() {
-            devices += 1;
-        }
-        if node.size <= block || large.insert(node.link_key()) {
-            let blocks = node.size.div_ceil(block).saturating_mul(block);
-            needs = Needs { bytes: needs.bytes.saturating_add(blocks), inodes: needs.inodes + 1 };
-        }
+        counter.add(&node);
         Ok(())
     })?;
-    Ok((needs, devices))
+    Ok(counter)
 }
 
-fn check_space(directory: &Path, needs: Needs, reserve: u64) -> Result<()> {
+/// Fails unless a restore leaves `reserve` percent of a directory's file system free.
+pub(super) fn check_space(directory: &Path, needs: Needs, reserve: u64) -> Result<()> {
     let free = FreeSpace::of(directory).cannot("read the free space")?;
     let (needed, usable) = match (free.bytes_above(reserve), free.inodes_above(reserve)) {
         (bytes, _) if bytes < needs.bytes => (size(needs.bytes), size(bytes)),

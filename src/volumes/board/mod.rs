@@ -4,25 +4,31 @@
 //! and `needed_space` check its target. `restic` runs restic in a sandbox, with a
 //! `cache`. `lineage` stores the history of each directory, `directories` describes them, `replace`
 //! renames them, `omissions` tells what a restore may leave out, and `client` calls the stores.
+//!
+//! `files` reads single paths for the operator, with `open_generation` and `destination`.
 
 mod backup;
 mod cache;
 mod client;
 mod copy;
+mod destination;
 mod directories;
 mod encryption;
 mod fetch;
+mod files;
 mod free_space;
 mod lineage;
 mod location;
 mod needed_space;
 mod omissions;
+mod open_generation;
 mod replace;
 mod restic;
 mod restore;
 mod sandbox;
 mod survey;
 
+pub use files::{CopyReader, FoundPath};
 pub use location::protect_data_directories;
 #[cfg(test)]
 pub(crate) use needed_space::required_space;

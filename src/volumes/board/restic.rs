@@ -56,6 +56,14 @@ pub(super) struct RestoredSnapshot<'a> {
     pub(super) devices: u64,
 }
 
+/// How far below a directory a listing goes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ListingDepth {
+    /// The directory's own entries.
+    Entries,
+    All,
+}
+
 /// restic with a session on one repository.
 pub(super) struct Restic {
     program: PathBuf,
@@ -394,9 +402,33 @@ impl Restic {
         snapshot: &str,
         each: &mut dyn FnMut(ListedNode) -> Result<()>,
     ) -> Result<()> {
+        self.list_with(&[snapshot], each)
+    }
+
+    /// Passes the node at an absolute path, and those below it, to `each`. The path is no pattern,
+    /// and restic reads no directory beside it.
+    pub(super) fn list_path(
+        &self,
+        snapshot: &str,
+        path: &str,
+        depth: ListingDepth,
+        each: &mut dyn FnMut(ListedNode) -> Result<()>,
+    ) -> Result<()> {
+        match depth {
+            ListingDepth::Entries => self.list_with(&[snapshot, path], each),
+            ListingDepth::All => self.list_with(&["--recursive", snapshot, path], each),
+        }
+    }
+
+    fn list_with(
+        &self,
+        arguments: &[&str],
+        each: &mut dyn FnMut(ListedNode) -> Result<()>,
+    ) -> Result<()> {
+        let arguments = [&["ls", "--no-lock", "--json"], arguments].concat();
         // The first line describes the snapshot itself.
         let mut is_first = true;
-        self.stream(SandboxAccess::Nothing, &["ls", "--no-lock", "--json", snapshot], &mut |line| {
+        self.stream(SandboxAccess::Nothing, &arguments, &mut |line| {
             if std::mem::take(&mut is_first) {
                 return Ok(());
             }

@@ -234,6 +234,8 @@ pub struct ListedNode {
     /// Only restic 0.16 and later print it.
     inode: Option<u64>,
     ctime: String,
+    #[serde(default)]
+    mtime: String,
 }
 
 impl ListedNode {
@@ -243,6 +245,36 @@ impl ListedNode {
 
     fn ctime_nanos(&self) -> Option<i64> {
         self.ctime.parse::<Timestamp>().ok()?.as_nanosecond().try_into().ok()
+    }
+
+    /// Returns the last part of the path.
+    pub fn name(&self) -> &str {
+        self.path.rsplit('/').next().unwrap_or_default()
+    }
+
+    /// Returns the modification time, in seconds since 1970.
+    pub fn modified_at(&self) -> Option<i64> {
+        self.mtime.parse::<Timestamp>().ok().map(Timestamp::as_second)
+    }
+
+    /// Returns the word by which a listing shows the type of the node.
+    pub const fn kind_name(&self) -> &'static str {
+        match self.kind {
+            EntryKind::File => "file",
+            EntryKind::Dir => "directory",
+            EntryKind::Symlink => "symlink",
+            EntryKind::Fifo => "pipe",
+            EntryKind::Device => "device",
+            EntryKind::Socket => "socket",
+        }
+    }
+
+    pub fn is_file(&self) -> bool {
+        self.kind == EntryKind::File
+    }
+
+    pub fn is_directory(&self) -> bool {
+        self.kind == EntryKind::Dir
     }
 
     /// Returns whether the node is a block or character device.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use crate::failure::{Result, VolumeFailure};
-use crate::records::HoldScope;
+use crate::records::{Generation, HoldScope};
 use crate::state::{Volume, VolumeClusterState};
 use k3s_server_base::fix_steps::{self, quoted};
 
@@ -17,6 +17,17 @@ pub enum GenerationChoice {
     Id(u32),
     /// The newest consistent generation that is not later than this time, in seconds since 1970.
     NotAfter(i64),
+}
+
+impl GenerationChoice {
+    /// Returns whether the choice admits a generation. A time admits all earlier consistent ones.
+    pub fn matches(self, generation: &Generation) -> bool {
+        match self {
+            Self::NotAfter(time) => !generation.is_unverified && generation.time <= time,
+            Self::Number(number) => generation.number == number,
+            Self::Id(id) => generation.id == format!("{id:08x}"),
+        }
+    }
 }
 
 /// The arguments of `volume restore`. `cli::volume` describes them.

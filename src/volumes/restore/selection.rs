@@ -319,13 +319,7 @@ impl<'a> VolumeRestore<'a> {
 
         let mut found: Vec<_> =
             names.iter().flat_map(|it| choice::everything(self.state, it)).collect();
-        found.retain(|candidate| {
-            candidate.generation().is_some_and(|it| match at {
-                GenerationChoice::NotAfter(time) => !it.is_unverified && it.time <= time,
-                GenerationChoice::Number(number) => it.number == number,
-                GenerationChoice::Id(id) => it.id == format!("{id:08x}"),
-            })
-        });
+        found.retain(|candidate| candidate.generation().is_some_and(|it| at.matches(it)));
 
         if let GenerationChoice::NotAfter(_) = at {
             found = Vec::from_iter(found.into_iter().max_by_key(|it| it.time));

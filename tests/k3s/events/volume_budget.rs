@@ -43,6 +43,7 @@ pub fn share_the_limit(scene: &mut Scene<'_>) {
     assert!(generations(scene, &camera).len() < DEFAULT_GENERATIONS);
     assert!(generations(scene, &notes).len() >= DEFAULT_GENERATIONS);
 
+    deleted_photo_comes_back(scene, &notes);
     unused_image_costs_no_generation(scene, &camera, receiver);
     own_data_gets_the_space(scene, &camera, receiver);
 
@@ -108,6 +109,29 @@ fn import_unused_image(host: &Host) {
     host.shell("k3s ctr images import /var/lib/rancher/unused/images/*.tar; rm -r /var/lib/rancher/unused /run/program");
 }
 
+/// Deletes a file that has a copy, and fetches it while its app keeps running.
+fn deleted_photo_comes_back(scene: &Scene<'_>, app: &Notes) {
+    const PHOTO: &str = "my photo [1].jpg";
+    const FOUND: &str = "/var/lib/rancher/found";
+    let checksum = |at: usize, directory: &str| {
+        scene.host(at).shell(&format!("cd {directory}; cksum '{PHOTO}'"))
+    };
+
+    scene.host(OWN).shell(&format!("head -c 3M /dev/urandom >'{}/{PHOTO}'", app.path));
+    let expected = checksum(OWN, &app.path);
+    scene.run(&["volume", "backup", app.app]);
+    scene.host(OWN).shell(&format!("rm '{}/{PHOTO}'", app.path));
+    scene.run(&["volume", "backup", app.app]);
+
+    let host = scene.host(0);
+    print!(
+        "{}",
+        host.shell(&format!("k3s-server volume get {} '{PHOTO}' --into {FOUND}", app.app))
+    );
+    assert_eq!(checksum(0, FOUND), expected);
+    host.run(&["rm", "-r", FOUND]);
+}
+
 /// Fills the card until the kubelet deletes the image that no pod uses.
 fn unused_image_costs_no_generation(scene: &Scene<'_>, camera: &Notes, at: usize) {
     let host = scene.host(at);
@@ -120,12 +144,12 @@ fn unused_image_costs_no_generation(scene: &Scene<'_>, camera: &Notes, at: usize
     assert_eq!(generations(scene, camera), before);
 }
 
-/// Fills the card with data that the kubelet cannot delete.
+/// Fills the card to the level of `card-full` with data that the kubelet cannot delete.
 fn own_data_gets_the_space(scene: &mut Scene<'_>, camera: &Notes, at: usize) {
     let before = generations(scene, camera).len();
-    fill(scene.host(at), 105);
+    fill(scene.host(at), 90);
 
-    until("the copies have given space back", || bytes_above(scene.host(at), 160) > 0);
+    until("the copies have given space back", || bytes_above(scene.host(at), 100) > 0);
     until("the record shows it", || generations(scene, camera).len() < before);
     scene.note(format!("the camera keeps {} generations", generations(scene, camera).len()));
 }
