@@ -18,7 +18,7 @@ use super::options::{AFTER_HELP, ConfigFlags};
 use super::prompt::confirm;
 use super::snapshot::requests::list_all;
 use crate::undelete::backups::{Backups, LazyBackups};
-use crate::undelete::forget::Erasure;
+use crate::undelete::forget::{Erasure, Extent};
 use crate::undelete::{
     self, Cluster, EncryptionKeys, Request, Scope, SourceChoice, UndeleteError, listing, preview,
     search,
@@ -29,11 +29,12 @@ const NAME_BYTES_MAX: usize = 63;
 
 /// Bring a deleted app back as it was, with its Secrets and data
 ///
-/// Run this as root on any server. The cluster keeps every deleted object for 30 days, and for as
-/// long as its app has data. The command takes the latest deletion of an app in the namespace, and
-/// creates the objects that the cluster lacks. Each claim gets its retained volume or its newest
-/// copy before any pod starts. The command shows a preview, and asks for confirmation. It exits
-/// with 0 only if the app is as it was. After an interruption, run it again.
+/// Run this as root on any server. The cluster keeps deleted objects for 30 days, and for as long
+/// as their app has data, unless they take more than 32 MiB together. The command takes the latest
+/// deletion of an app in the namespace, and creates the objects that the cluster lacks. Each claim
+/// gets its retained volume or its newest copy before any pod starts. The command shows a preview,
+/// and asks for confirmation. It exits with 0 only if the app is as it was. After an interruption,
+/// run it again.
 #[derive(Args)]
 #[command(after_help = AFTER_HELP)]
 pub(super) struct UndeleteArgs {
@@ -59,6 +60,10 @@ pub(super) struct UndeleteArgs {
     /// Erase the records of all deletions in the namespace, including its Secrets
     #[arg(long, requires = "namespace", conflicts_with_all = ["deletion", "from", "selector", "replace"])]
     forget: bool,
+    /// With --forget, also delete the copies of the namespace's deleted claims, and end their
+    /// notices
+    #[arg(long, requires = "forget", conflicts_with_all = ["deletion", "from", "selector", "replace"])]
+    delete_copies: bool,
     /// Show the preview, and change nothing
     #[arg(long)]
     dry_run: bool,
@@ -184,14 +189,19 @@ fn forget(
 ) -> Result<(), CommandFailure> {
     let datastore = ClientTarget::of(config);
     let keys = EncryptionKeys::read(config);
-    let erasure = block_on(Erasure::plan(&datastore, &keys, namespace))??;
+    let (extent, question) = if args.delete_copies {
+        (Extent::RecordsAndCopies, "This cannot be undone. Delete these records and copies?")
+    } else {
+        (Extent::Records, "Erase these records?")
+    };
+    let erasure = block_on(Erasure::plan(&datastore, &keys, namespace, extent, out))??;
 
     writeln!(out, "{}\n", erasure.preview(now))?;
     if args.dry_run {
         return Ok(writeln!(out, "{DRY_RUN}")?);
     }
-    args.confirm("Erase these records?")?;
-    block_on(erasure.carry_out(&datastore))??;
+    args.confirm(question)?;
+    block_on(erasure.carry_out(&datastore, out))??;
     Ok(writeln!(
         out,
         "The records are erased. The backups made since the deletions still have them."

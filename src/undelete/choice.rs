@@ -2,40 +2,30 @@
 
 use std::collections::BTreeSet;
 
-use k3s_server_base::fix_steps;
+use k3s_server_appliance::conditions::formatting::one_line;
+use k3s_server_base::fix_steps::{self, quoted};
 use k3s_server_k3s::objects::references;
 use k3s_server_settings::config::nearest;
 use k3s_server_volumes::state::VolumeClusterState;
 
+use super::deletions;
 use super::differences::{COPY_LABEL, Difference};
 use super::error::{Result, UndeleteError};
 use super::plan::release_revision;
+use super::preview::selecting_command;
 use super::records::groups::DeletionGroup;
 use super::sources::{Candidate, Sources};
 use super::undeletion::SourceChoice;
 
-/// The number of backups that are read after one that would do. Each is read completely, and a
-/// bucket may have hundreds.
-const FURTHER_BACKUPS_MAX: usize = 10;
-
-/// The number of similar names that an error suggests.
+/// The number of similar names, and of backups, that an error suggests.
 const SUGGESTIONS_MAX: usize = 3;
+
+/// The number of namespaces with records that an error names.
+const NAMESPACES_MAX: usize = 20;
 
 /// The seconds for which an installation has to last before its Secrets count as those of a claim
 /// that it has inherited.
 const ESTABLISHED_AFTER: u64 = 86_400;
-
-/// What a backup has of the things that were deleted since, from the least to the most.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum BackupWorth {
-    Nothing,
-    /// The backup was made while the namespace was being deleted.
-    Remains,
-    OtherObjects,
-    Workload,
-    Claim,
-    ClaimAndWorkload,
-}
 
 impl Sources<'_, '_> {
     /// Returns the source that the request names, or else the latest deletion of an app.
@@ -56,6 +46,11 @@ impl Sources<'_, '_> {
             return Err(UndeleteError::new(text).fix(fix));
         };
 
+        let apps = self.apps_elsewhere(&group)?;
+        if !apps.is_empty() {
+            return Err(only_charts(&group, &apps));
+        }
+
         let candidate = self.read_records(&group)?;
         if candidate.plan.selects_nothing() && candidate.contents.unreadable.is_empty() {
             let text = format!("the deletion {id} has no object that the selector matches");
@@ -68,11 +63,12 @@ impl Sources<'_, '_> {
 
     fn named_backup(&mut self, name: &str) -> Result<Candidate> {
         let backup = self.backups.get()?.named(name)?;
-        let candidate = self.read_backup(&backup)?.ok_or_else(|| self.unreadable.remove(0))?;
+        let candidate = self.read_backup(&backup)?;
         if candidate.plan.selects_nothing() {
             let namespace = &self.request.scope.namespace;
             let text = format!("{name} has none of the requested objects in {namespace}");
-            let fix = "leave out --from, so that the records and all backups are searched";
+            let fix =
+                "name an older backup from `k3s-server etcd-snapshot ls`, or leave out --from";
             return Err(UndeleteError::new(text).fix(fix));
         }
         Ok(candidate)
@@ -80,48 +76,111 @@ impl Sources<'_, '_> {
 
     /// Returns the latest deletion of an app. The loss of an object that a workload needs counts as
     /// one, but that of a ConfigMap which another has replaced does not.
-    ///
-    /// The search ends at a deletion that was brought back before. Otherwise a command that is
-    /// repeated would go on to what was deleted on purpose before that one.
     fn latest(&mut self) -> Result<Candidate> {
         let groups =
             Vec::from_iter(self.index.of(&self.request.scope.namespace).into_iter().cloned());
+        let Some(latest) = groups.first() else { return Err(self.without_record()) };
         let mut in_use = BTreeSet::new();
         if groups.iter().any(|group| !group.is_app()) {
             in_use = self.with_reader(async |reader| reader.deletions_in_use().await)?;
         }
 
-        let mut minor_groups = Vec::new();
+        let mut without_app = Vec::new();
         for (position, group) in groups.iter().enumerate() {
-            if !group.is_app() && group.undeleted_at().is_none() {
-                if !group.parts().iter().any(|part| in_use.contains(&part.id)) {
-                    minor_groups.push(group);
-                } else if let Some(candidate) = self.first_with_loss(&[group])? {
-                    return Ok(candidate);
-                }
-                continue;
-            }
-
-            let mut candidate = self.read_records(group)?;
-            if candidate.plan.selects_nothing() && !self.request.scope.selector.selects_all() {
-                continue;
-            }
-            let mut chosen = group;
-            for earlier in &groups[position + 1..] {
-                if let Some(original) = self.original_installation(chosen, &candidate, earlier)? {
-                    candidate = original;
-                    chosen = earlier;
-                }
-            }
-
-            let Some(revision) = chosen.undeleted_at() else { return Ok(candidate) };
-            if candidate.plan.has_work() {
+            let apps = self.apps_elsewhere(group)?;
+            let found = if !apps.is_empty() {
+                self.instead_of_charts(group, &apps, &without_app)?
+            } else if group.is_app() || group.undeleted_at().is_some() {
+                self.app(group, &groups[position + 1..], &without_app)?
+            } else if group.parts().iter().any(|part| in_use.contains(&part.id)) {
+                self.first_with_loss(&[group])?
+            } else {
+                without_app.push(group);
+                None
+            };
+            if let Some(candidate) = found {
                 return Ok(candidate);
             }
-            minor_groups.retain(|minor| minor.id() > revision);
-            return Ok(self.first_with_loss(&minor_groups)?.unwrap_or(candidate));
         }
-        self.without_recorded_app(&groups, &minor_groups)
+
+        without_app.sort_by_key(|group| group.is_routine());
+        match self.first_with_loss(&without_app)? {
+            Some(candidate) => Ok(candidate),
+            None => self.named_deletion(latest.id()),
+        }
+    }
+
+    /// Returns the candidate for the deletion of an app, unless the selector matches nothing in it.
+    /// `earlier` are all deletions before it, and `later` those without an app after it.
+    ///
+    /// The search ends at a deletion that was brought back before. Otherwise a command that is
+    /// repeated would go on to what was deleted on purpose before that one.
+    fn app(
+        &mut self,
+        group: &DeletionGroup,
+        earlier: &[DeletionGroup],
+        later: &[&DeletionGroup],
+    ) -> Result<Option<Candidate>> {
+        let mut candidate = self.read_records(group)?;
+        if candidate.plan.selects_nothing() && !self.request.scope.selector.selects_all() {
+            return Ok(None);
+        }
+
+        let mut chosen = group;
+        for earlier in earlier {
+            if let Some(original) = self.original_installation(chosen, &candidate, earlier)? {
+                candidate = original;
+                chosen = earlier;
+            }
+        }
+
+        if let Some(revision) = chosen.undeleted_at()
+            && !candidate.plan.has_work()
+            && let Some(loss) = self.loss_since(revision, later)?
+        {
+            return Ok(Some(loss));
+        }
+        Ok(Some(candidate))
+    }
+
+    /// Ends the search at the HelmCharts of apps in other namespaces, which come back with those
+    /// apps. Once they are back, only what was deleted since counts.
+    fn instead_of_charts(
+        &mut self,
+        group: &DeletionGroup,
+        apps: &[DeletionGroup],
+        later: &[&DeletionGroup],
+    ) -> Result<Option<Candidate>> {
+        if !self.request.scope.selector.selects_all() {
+            return Ok(None);
+        }
+        if let Some(revision) = apps.iter().map(DeletionGroup::undeleted_at).min().flatten()
+            && let Some(loss) = self.loss_since(revision, later)?
+        {
+            return Ok(Some(loss));
+        }
+        Err(only_charts(group, apps))
+    }
+
+    fn apps_elsewhere(&self, group: &DeletionGroup) -> Result<Vec<DeletionGroup>> {
+        // This spares most groups a connection to the datastore.
+        if group.parts().iter().all(|part| part.serves.is_empty()) {
+            return Ok(Vec::new());
+        }
+        self.cluster.with_records(async |records| {
+            deletions::apps_elsewhere(records, &self.index, group).await
+        })
+    }
+
+    /// Returns the latest loss among these groups after a revision. An add-on's routine is none.
+    fn loss_since(
+        &mut self,
+        revision: i64,
+        groups: &[&DeletionGroup],
+    ) -> Result<Option<Candidate>> {
+        let mut groups = groups.to_vec();
+        groups.retain(|group| group.id() > revision && !group.is_routine());
+        self.first_with_loss(&groups)
     }
 
     /// Returns an earlier deletion of the same app if a short installation has followed it, with
@@ -171,34 +230,6 @@ impl Sources<'_, '_> {
         })
     }
 
-    /// Chooses among the backups and the deletions of single objects. An app may have been deleted
-    /// before the records began, or its record may have expired.
-    fn without_recorded_app(
-        &mut self,
-        groups: &[DeletionGroup],
-        minor_groups: &[&DeletionGroup],
-    ) -> Result<Candidate> {
-        let minor = self.first_with_loss(minor_groups)?;
-        // What was deleted after a later backup would have a record.
-        let first_record = self.index.deletions().map(|deletion| deletion.began_at).min();
-        let made_before = if minor.is_some() { first_record } else { None };
-
-        let backup = match self.best_backup(made_before.unwrap_or(i64::MAX))? {
-            Some((worth, backup)) if worth >= BackupWorth::Workload => return Ok(backup),
-            other => other.map(|(_, backup)| backup),
-        };
-        match (minor, backup, groups.first()) {
-            (Some(minor), ..) => Ok(minor),
-            (None, Some(backup), _) if backup.plan.has_work() || self.unreadable.is_empty() => {
-                Ok(backup)
-            }
-            (None, None, Some(latest)) if self.unreadable.is_empty() => {
-                self.named_deletion(latest.id())
-            }
-            (None, ..) => Err(self.explain_nothing()),
-        }
-    }
-
     /// Returns the first of these groups with an object that is missing, or with a Secret that has
     /// other content now. They have no claims.
     fn first_with_loss(&mut self, groups: &[&DeletionGroup]) -> Result<Option<Candidate>> {
@@ -220,77 +251,61 @@ impl Sources<'_, '_> {
         Ok(None)
     }
 
-    /// Returns the newest of the backups from before a time that have the most of a deleted app.
-    fn best_backup(&mut self, made_before: i64) -> Result<Option<(BackupWorth, Candidate)>> {
-        let backups = self.backups.get()?;
-        let fix = "make those backups readable; `k3s-server status` shows a server that is off";
-        self.unreadable.extend(backups.unlisted.iter().map(|it| UndeleteError::new(it).fix(fix)));
-
-        let mut best: Option<(BackupWorth, Candidate)> = None;
-        let mut further = 0;
-        for backup in backups.newest_first().into_iter().filter(|it| it.made <= made_before) {
-            further += usize::from(best.is_some());
-            let best_worth = best.as_ref().map(|(worth, _)| *worth);
-            if further > FURTHER_BACKUPS_MAX || best_worth == Some(BackupWorth::ClaimAndWorkload) {
-                break;
-            }
-
-            let Some(candidate) = self.read_backup(&backup)? else { continue };
-            let worth = self.worth(&candidate);
-            if !candidate.plan.selects_nothing() && Some(worth) > best_worth {
-                best = Some((worth, candidate));
-            }
-        }
-        Ok(best)
-    }
-
-    fn worth(&self, Candidate { contents, plan, .. }: &Candidate) -> BackupWorth {
-        let mut deleted: Vec<_> = plan.deleted(contents, &self.cluster.live).collect();
-        deleted.extend(plan.terminating_claims());
-        let has_claim = deleted.iter().any(|id| id.is_claim());
-        let has_workload = deleted.iter().any(|id| id.runs_pods());
-
-        match (has_claim, has_workload) {
-            _ if deleted.is_empty() => BackupWorth::Nothing,
-            _ if contents.is_terminating || deleted.iter().all(|id| id.is_namespace()) => {
-                BackupWorth::Remains
-            }
-            (true, true) => BackupWorth::ClaimAndWorkload,
-            (true, false) => BackupWorth::Claim,
-            (false, true) => BackupWorth::Workload,
-            (false, false) => BackupWorth::OtherObjects,
-        }
-    }
-
-    /// Returns the reason why neither the records nor the backups have anything to bring back.
-    fn explain_nothing(&mut self) -> UndeleteError {
+    /// Returns the error for a namespace without records.
+    fn without_record(&mut self) -> UndeleteError {
         let namespace = &self.request.scope.namespace;
-        if let Some(fix) = self.unreadable.first().map(|error| error.fix.clone()) {
-            let mut lines: Vec<_> = self.unreadable.drain(..).map(|error| error.text).collect();
-            lines
-                .push(format!("no record and no other backup has anything that {namespace} lacks"));
-            return UndeleteError { text: lines.join("\n"), fix };
-        }
+        let mut recorded: BTreeSet<_> =
+            self.index.deletions().map(|deletion| deletion.namespace.clone()).collect();
+        recorded.remove("");
+        let similar = similar_names(namespace, recorded.clone());
 
-        let mut namespaces = std::mem::take(&mut self.namespaces);
-        namespaces.extend(self.index.deletions().map(|deletion| deletion.namespace.clone()));
-        namespaces.remove("");
-        let mut text = format!("no record and no backup has a deleted object in {namespace}");
-        if namespaces.remove(namespace) && !self.request.scope.selector.selects_all() {
-            text += " that the selector matches";
-            return UndeleteError::new(text)
-                .fix("leave out -l and add --dry-run, to see all objects");
-        }
-
-        let similar = similar_names(namespace, namespaces);
+        let mut text = format!("the cluster has no record of a deletion in {namespace}");
         if !similar.is_empty() {
             text += &format!("; did you mean {}?", similar.join(" or "));
         }
-        UndeleteError::new(text).fix(fix_steps::numbered([
-            "`k3s-server undelete` lists what can be brought back",
-            "or name the file of an older backup with --from",
-        ]))
+        if !recorded.is_empty() {
+            let named = Vec::from_iter(recorded.iter().take(NAMESPACES_MAX).map(|it| one_line(it)));
+            text += &format!("\nit has records in {}", named.join(", "));
+            if recorded.len() > NAMESPACES_MAX {
+                text += &format!(" and {} more", recorded.len() - NAMESPACES_MAX);
+            }
+        }
+
+        let mut steps = vec!["`k3s-server undelete` lists what can be brought back".to_owned()];
+        // Listing the backups waits for every server and the bucket, which a typo is not worth.
+        if similar.is_empty() {
+            match self.backups.get() {
+                Ok(backups) => {
+                    text.extend(backups.unlisted.iter().map(|line| format!("\n{line}")));
+                    let newest = backups.newest_first().into_iter().take(SUGGESTIONS_MAX);
+                    steps.extend(newest.map(|backup| looking_into(namespace, &backup.name)));
+                }
+                Err(error) => text += &format!("\ncannot list backups: {error}"),
+            }
+        }
+        steps.push("or add --from with a name from `k3s-server etcd-snapshot ls`".to_owned());
+        UndeleteError::new(text).fix(fix_steps::numbered(steps))
     }
+}
+
+fn looking_into(namespace: &str, backup: &str) -> String {
+    let backup = quoted(&one_line(backup));
+    format!("or look into a backup: `k3s-server undelete {namespace} --from {backup} --dry-run`")
+}
+
+/// Returns the error for a deletion that has only the HelmCharts of these apps.
+fn only_charts(group: &DeletionGroup, apps: &[DeletionGroup]) -> UndeleteError {
+    let namespaces = BTreeSet::from_iter(apps.iter().map(|app| one_line(app.namespace())));
+    let text = format!(
+        "the deletion {} in {} has only the HelmChart of an app in {}",
+        group.id(),
+        one_line(group.namespace()),
+        Vec::from_iter(namespaces).join(" and ")
+    );
+    let step = |app| format!("bring the app back with its HelmChart: `{}`", selecting_command(app));
+    let mut steps = Vec::from_iter(apps.iter().map(step));
+    steps.push("or choose another deletion from the list of `k3s-server undelete`".to_owned());
+    UndeleteError::new(text).fix(fix_steps::numbered(steps))
 }
 
 /// Returns the names that are nearest to a mistyped one, and then those that contain it.

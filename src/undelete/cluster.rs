@@ -23,6 +23,11 @@ pub(super) fn volume_type() -> ObjectType {
     ObjectType::new("v1", "PersistentVolume")
 }
 
+/// Returns the type of a PersistentVolumeClaim.
+pub(super) fn claim_type() -> ObjectType {
+    ObjectType::new("v1", "PersistentVolumeClaim")
+}
+
 /// Returns the type of a Secret.
 pub(super) fn secret_type() -> ObjectType {
     ObjectType::new("v1", "Secret")

@@ -200,8 +200,6 @@ pub(super) struct Contents {
     pub(super) objects: BTreeMap<ObjectId, Box<StoredObject>>,
     /// The PersistentVolumes of the namespace's claims, by name.
     pub(super) volumes: BTreeMap<String, Manifest>,
-    /// The names of all namespaces in a backup.
-    pub(super) namespaces: BTreeSet<String>,
     /// The objects that could not be decrypted or decoded, or whose records have no value, by key.
     pub(super) unreadable: BTreeMap<String, ObjectRecord>,
     /// Whether a backup was made while the namespace was being deleted, so that it may lack
@@ -226,13 +224,6 @@ impl Contents {
     ) {
         let Ok(key) = str::from_utf8(key) else { return };
         let Some(parts) = RegistryKey::parse(key) else { return };
-        if parts.resource == registry::NAMESPACES {
-            match value {
-                Some(_) => self.namespaces.insert(parts.name.to_owned()),
-                None => self.namespaces.remove(parts.name),
-            };
-        }
-
         let is_inside = kinds::home_namespace(&parts) == scope.namespace;
         if kinds::is_of_the_cluster(&parts) || !(is_inside || may_serve_other_namespace(&parts)) {
             return;
@@ -295,7 +286,8 @@ impl Contents {
         }
 
         let fits = self.kept_bytes + manifest.body().len() + METADATA_BYTES <= KEPT_BYTES_MAX;
-        let is_planned_with = id.is_claim() || helm::is_uninstalled(&manifest.metadata);
+        let is_planned_with =
+            id.is_claim() || (id.is_secret() && helm::needs_repair(&manifest.metadata));
         if is_planned_with || (fits && object.omission.is_none()) {
             object.manifest = Some(Box::new(manifest));
         }
@@ -363,9 +355,27 @@ impl Contents {
         self.ids.contains_key(key) || self.unreadable.contains_key(key)
     }
 
+    /// Returns whether a record has a value that no known key opens.
+    pub(super) fn has_locked_records(&self) -> bool {
+        self.unreadable.values().any(|record| !record.value.is_empty())
+    }
+
+    /// Returns the revision of the last change of each object whose record has no value, by key.
+    pub(super) fn records_without_value(&self) -> BTreeMap<String, i64> {
+        let records = self.unreadable.iter().filter(|(_, record)| record.value.is_empty());
+        records.map(|(key, record)| (key.clone(), record.modified)).collect()
+    }
+
     /// Removes and returns the object with this key.
     pub(super) fn take(&mut self, key: &str) -> Option<(ObjectId, Box<StoredObject>)> {
         self.objects.remove_entry(self.ids.get(key)?)
+    }
+
+    /// Keeps the object with this key from coming back.
+    pub(super) fn leave_out(&mut self, key: &str, omission: Omission) {
+        if let Some(object) = self.ids.get(key).and_then(|id| self.objects.get_mut(id)) {
+            object.omission = Some(omission);
+        }
     }
 
     /// Returns the keys of all objects that the known ones need.

@@ -94,6 +94,10 @@ impl CustomResources {
                     };
                 admitted["apiVersion"] = versions.storage.into();
                 admitted["status"] = status;
+                // An operator may compare the generation with one that it has noted in the status.
+                if let Some(generation) = manifest.json()["metadata"]["generation"].as_i64() {
+                    admitted["metadata"]["generation"] = generation.into();
+                }
                 store(cluster, &object.key, &admitted)
             }
             status => Ok(create_in_two_steps(cluster, collection, manifest, status)),

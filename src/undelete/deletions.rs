@@ -10,7 +10,7 @@ use k3s_server_k3s::objects::registry::{self, RegistryKey};
 
 use super::contents::{Contents, Relation, Scope};
 use super::error::Result;
-use super::kinds;
+use super::kinds::{self, Omission};
 use super::records::client::{DeletionIndex, Records};
 use super::records::format::{Deletion, ObjectRecord};
 use super::records::groups::DeletionGroup;
@@ -50,6 +50,9 @@ impl<'a> RecordReader<'a> {
         }
 
         self.add_needed(&mut contents, group).await?;
+        for key in charts_of_other_apps(self.index, group).into_keys() {
+            contents.leave_out(key, Omission::OfOtherApp);
+        }
         Ok(contents)
     }
 
@@ -58,8 +61,13 @@ impl<'a> RecordReader<'a> {
         &mut self,
         group: &DeletionGroup,
     ) -> Result<Vec<OutsideObject<'a>>> {
-        let mut deletions: Vec<_> =
-            self.index.deletions().filter(|it| group.may_include(it)).collect();
+        let mut deletions = Vec::new();
+        for other in &self.index.0 {
+            // An add-on's routine coincides with every deletion.
+            let parts =
+                other.parts().iter().filter(|it| !other.is_routine() || !it.serves.is_empty());
+            deletions.extend(parts.filter(|part| group.may_include(part)));
+        }
         deletions.sort_by_key(|deletion| deletion.id.abs_diff(group.id()));
 
         let mut found = Vec::new();
@@ -178,6 +186,54 @@ impl<'a> RecordReader<'a> {
         let keys = self.records.object_keys(namespace).await?.into_iter();
         Ok(keys.filter(|(_, key)| references.contains(key)).map(|(id, _)| id).collect())
     }
+}
+
+/// Returns the keys of a group's HelmCharts whose apps were deleted with them in other namespaces,
+/// each with the deletion of its app.
+fn charts_of_other_apps<'a>(
+    index: &'a DeletionIndex,
+    group: &'a DeletionGroup,
+) -> BTreeMap<&'a String, &'a DeletionGroup> {
+    let mut apps = BTreeMap::new();
+    for part in group.parts().iter().filter(|part| !part.serves.is_empty()) {
+        for key in &part.workloads {
+            let chart = RegistryKey::parse(key).filter(|it| it.resource == kinds::HELM_CHARTS);
+            let Some(chart) = chart else { continue };
+
+            let installations = index
+                .0
+                .iter()
+                .filter(|app| part.serves.contains(app.namespace()) && app.has_release(chart.name));
+            let nearest = installations
+                .filter(|app| app.may_include(part))
+                .min_by_key(|app| app.id().abs_diff(part.id));
+            apps.extend(nearest.map(|app| (key, app)));
+        }
+    }
+    apps
+}
+
+/// Returns the deletions of the apps in other namespaces to which all objects of a group belong: as
+/// their HelmCharts, or as the values of those. Returns none if the group has anything else.
+pub(super) async fn apps_elsewhere(
+    records: &mut Records,
+    index: &DeletionIndex,
+    group: &DeletionGroup,
+) -> Result<Vec<DeletionGroup>> {
+    let charts = charts_of_other_apps(index, group);
+    if charts.is_empty() || group.is_app() {
+        return Ok(Vec::new());
+    }
+
+    for (id, key) in records.object_keys(group.namespace()).await? {
+        let is_of_chart = charts.contains_key(&key)
+            || group.needs().any(|need| *need == key)
+            || RegistryKey::parse(&key).is_some_and(|key| kinds::is_chart_values(&key));
+        if group.contains(id) && !is_of_chart {
+            return Ok(Vec::new());
+        }
+    }
+    Ok(charts.into_values().cloned().collect())
 }
 
 /// An object that an app needs, with the deletions that have a record of it, the earliest first.

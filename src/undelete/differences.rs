@@ -12,6 +12,7 @@ use super::claims;
 use super::cluster::Cluster;
 use super::contents::{Contents, ObjectId};
 use super::error::Result;
+use super::pausing::Installer;
 use super::plan::{LiveObjects, ObjectPlan, Stage, release_revision};
 
 /// The annotation of a recreated claim that names the earlier volume whose data `--replace` has
@@ -71,7 +72,11 @@ pub(super) fn candidates<'a>(
         let is_kept_current = is_same_object && stored.owners.iter().any(|it| it.is_controller);
         let is_unchanged = is_same_object && found.revision == stored.position.revision;
         // Helm's history and the definitions follow the installed version of a chart.
-        let is_exempt = release_revision(id).is_some() || Stage::of(id) == Stage::Definitions;
+        let follows_chart = release_revision(id).is_some() || Stage::of(id) == Stage::Definitions;
+        // Pausing such an object or handing it back changes it, and the fix for a difference would
+        // delete it, which uninstalls the app.
+        let is_new_installer = !is_same_object && Installer::of(id.group_and_kind()).is_some();
+        let is_exempt = follows_chart || is_new_installer;
 
         if stored.omission.is_none() && !is_kept_current && !is_unchanged && !is_exempt {
             candidates.push(id);

@@ -10,9 +10,14 @@ use serde_json::{Value as Json, json};
 
 use super::claims::ClaimPlan;
 use super::contents::{MANAGER, REPLACING_MANAGER};
+use super::pausing;
 
-/// Removes what would tie a new object to others that are gone. A claim needs its plan.
+/// Removes what would tie a new object to others that are gone, and pauses one from which a
+/// controller would upgrade the app. A claim needs its plan.
 pub(super) fn prepare(manifest: &mut Manifest, claim: Option<&ClaimPlan>) {
+    if let Some(paused) = pausing::paused(manifest) {
+        *manifest = paused;
+    }
     manifest.remove_owners();
     match claim {
         Some(ClaimPlan::Volume { name, .. }) => manifest.request_volume(Some(name)),

@@ -1,10 +1,16 @@
-//! Erases the records of a namespace, for `--forget`.
+//! Erases the records of a namespace, and the copies of its deleted claims, for `--forget`.
+
+use std::io::Write;
 
 use k3s_server_base::proto::etcdserverpb::RequestOp;
 use k3s_server_base::wrap::hanging;
 use k3s_server_cluster::client::ClientTarget;
+use k3s_server_volumes::operator::{Operator, ServerAccess};
+use k3s_server_volumes::restore::command::RestoreCommand;
+use k3s_server_volumes::trial;
 
 use super::contents::Scope;
+use super::copies::{DeletedCopies, volumes_of_deleted_claims};
 use super::deletions::RecordReader;
 use super::error::{Result, UndeleteError};
 use super::keys::EncryptionKeys;
@@ -16,26 +22,43 @@ use super::records::groups::DeletionGroup;
 /// The number of deletions that the preview names.
 const NAMED_MAX: usize = 50;
 
-/// The records that are about to be erased.
+/// What the operator wants to be gone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Extent {
+    Records,
+    RecordsAndCopies,
+}
+
+/// The records and copies that are about to be erased.
 pub struct Erasure {
+    namespace: String,
     /// The deletions in the namespace, the latest first.
     groups: Vec<DeletionGroup>,
     /// The keys of the records of its apps' objects elsewhere. A HelmChart may have passwords.
     outside_keys: Vec<String>,
+    /// The copies of the deleted claims, if the operator has asked for their deletion.
+    copies: Option<DeletedCopies>,
 }
 
 impl Erasure {
-    /// Finds the records of a namespace, and fails if it has none.
+    /// Finds the records of a namespace, and fails if there is nothing to erase.
     pub async fn plan(
         datastore: &ClientTarget,
         keys: &EncryptionKeys,
         namespace: &str,
+        extent: Extent,
+        out: &mut dyn Write,
     ) -> Result<Self> {
+        let copies = match extent {
+            Extent::Records => None,
+            Extent::RecordsAndCopies => Some(find_copies(datastore, namespace, out).await?),
+        };
+
         let mut records = Records::open(datastore).await?;
         records.catch_up().await?;
         let index = records.groups().await?;
         let groups: Vec<_> = index.of(namespace).into_iter().cloned().collect();
-        if groups.is_empty() {
+        if groups.is_empty() && copies.as_ref().is_none_or(DeletedCopies::is_empty) {
             let text = format!("the cluster has no record of a deletion in {namespace}");
             return Err(UndeleteError::new(text).fix("`k3s-server undelete` lists the records"));
         }
@@ -52,11 +75,27 @@ impl Erasure {
         }
         outside_keys.sort();
         outside_keys.dedup();
-        Ok(Self { groups, outside_keys })
+        Ok(Self { namespace: namespace.to_owned(), groups, outside_keys, copies })
     }
 
     /// Returns the preview. `now` is in seconds since 1970.
     pub fn preview(&self, now: i64) -> String {
+        let mut sections = Vec::new();
+        if !self.groups.is_empty() {
+            sections.push(self.describe_records(now));
+        }
+
+        if let Some(copies) = &self.copies {
+            sections.extend(copies.preview());
+        } else if self.groups.iter().any(|group| group.volumes().next().is_some()) {
+            let text = "The copies of the claims stay, but their data may be useless without these \
+                        Secrets. --delete-copies deletes them too.";
+            sections.push(hanging("", text));
+        }
+        sections.join("\n\n")
+    }
+
+    fn describe_records(&self, now: i64) -> String {
         let mut lines = vec!["To erase:".to_owned()];
         for group in self.groups.iter().take(NAMED_MAX) {
             let text = format!("{}, {}", when(group.first().began_at, now), describe_group(group));
@@ -68,20 +107,46 @@ impl Erasure {
         if !self.outside_keys.is_empty() {
             lines.push(format!("  {} outside the namespace", count(self.outside_keys.len())));
         }
-
-        if self.groups.iter().any(|group| group.volumes().next().is_some()) {
-            let text = "The copies of the claims stay, but their data may be useless without these Secrets.";
-            lines.push(format!("\n{text}"));
-        }
         lines.join("\n")
     }
 
-    /// Erases the records. The summaries go last, so that a repeated command finds the rest.
-    pub async fn carry_out(self, datastore: &ClientTarget) -> Result<()> {
+    /// Deletes the copies, and then erases the records. So no data outlasts its Secrets after an
+    /// interruption. The summaries go last, so that a repeated command finds the rest.
+    pub async fn carry_out(self, datastore: &ClientTarget, out: &mut dyn Write) -> Result<()> {
+        if let Some(copies) = self.copies.filter(|copies| !copies.is_empty()) {
+            let mut operator = Operator::new(ServerAccess { datastore, out });
+            if !copies.deletable.is_empty() {
+                operator.forget(&copies.deletable).await?;
+            }
+            // A notice would stay for a retained volume, and for copies on a board that is off.
+            let scope =
+                RestoreCommand { namespace: Some(self.namespace), ..RestoreCommand::default() };
+            operator.dismiss(&scope).await?;
+        }
+
         let mut requests: Vec<RequestOp> =
             self.outside_keys.into_iter().map(format::delete).collect();
         requests
             .extend(self.groups.iter().flat_map(DeletionGroup::parts).flat_map(Deletion::erasing));
         Records::open(datastore).await?.erase(&requests).await
     }
+}
+
+/// Returns the copies of a namespace's deleted claims, including the last ones that are being made.
+async fn find_copies(
+    datastore: &ClientTarget,
+    namespace: &str,
+    out: &mut dyn Write,
+) -> Result<DeletedCopies> {
+    let mut operator = Operator::new(ServerAccess { datastore, out });
+    let state = operator.read().await?;
+    let volumes = volumes_of_deleted_claims(&state, namespace);
+    if volumes.is_empty() {
+        return Ok(DeletedCopies::default());
+    }
+
+    trial::refuse_changes(&state)?;
+    operator.refresh(&[]).await?;
+    operator.wait_for_deleted_claims(&volumes).await?;
+    Ok(DeletedCopies::of(&operator.read().await?, namespace))
 }

@@ -16,6 +16,11 @@ const NODE_PASSWORD: &str = ".node-password.k3s";
 const K3S_OWNER_KIND: &str = "objectset.rio.cattle.io/owner-gvk";
 const MANIFEST_FILE: &str = "k3s.cattle.io/v1, Kind=Addon";
 
+/// The resource of K3s' HelmCharts, and the start of the name of the Secret in which its controller
+/// keeps the values of one.
+pub(super) const HELM_CHARTS: &str = "helm.cattle.io/helmcharts";
+const CHART_VALUES: &str = "chart-values-";
+
 /// The label of the Endpoints that Kubernetes maintains for a Service.
 const ENDPOINTS_MANAGER: &str = "endpoints.kubernetes.io/managed-by";
 
@@ -38,6 +43,18 @@ const OF_THE_CLUSTER: [&str; 12] = [
     "volumeattachments",
 ];
 
+/// The resources that common add-ons make and delete for each pod or scan, often without an owner.
+/// An old one would at best be useless.
+const OF_ADD_ONS: [&str; 7] = [
+    "cilium.io/ciliumendpoints",
+    "cilium.io/ciliumendpointslices",
+    "cilium.io/ciliumidentities",
+    "crd.projectcalico.org/ipamhandles",
+    "kyverno.io/updaterequests",
+    "reports.kyverno.io/clusterephemeralreports",
+    "reports.kyverno.io/ephemeralreports",
+];
+
 /// The reason why an object that the cluster lacks does not come back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Omission {
@@ -49,6 +66,8 @@ pub(super) enum Omission {
     /// Helm has another revision of this release in use.
     OtherRevision,
     NodePassword,
+    /// It is the HelmChart of a recorded app in another namespace.
+    OfOtherApp,
 }
 
 /// Returns the namespace that an object counts to. That of a Namespace is its own name.
@@ -69,6 +88,7 @@ pub(super) fn omission_by_key(key: &RegistryKey<'_>) -> Option<Omission> {
         "leases" => Some(Omission::Regenerated),
         "configmaps" if key.name == "kube-root-ca.crt" => Some(Omission::Regenerated),
         registry::SECRETS if key.name.ends_with(NODE_PASSWORD) => Some(Omission::NodePassword),
+        resource if OF_ADD_ONS.contains(&resource) => Some(Omission::Regenerated),
         _ => None,
     }
 }
@@ -85,7 +105,7 @@ pub(super) fn omission(key: &RegistryKey<'_>, manifest: &Manifest) -> Option<Omi
         Some(omission)
     } else if key.resource == "pods" && is_one_time_pod(manifest) {
         Some(Omission::RunsOnce)
-    } else if is_regenerated(manifest) {
+    } else if is_regenerated(key, manifest) {
         Some(Omission::Regenerated)
     } else {
         None
@@ -97,13 +117,14 @@ fn is_one_time_pod(pod: &Manifest) -> bool {
 }
 
 /// Returns whether a controller makes an object again.
-fn is_regenerated(manifest: &Manifest) -> bool {
+fn is_regenerated(key: &RegistryKey<'_>, manifest: &Manifest) -> bool {
     let metadata = &manifest.metadata;
     let controller = metadata.owners.iter().find(|owner| owner.is_controller);
     let k3s_owner = metadata.annotations.get(K3S_OWNER_KIND);
 
     match manifest.object_type.group_and_kind() {
-        ("", "Secret") => false,
+        // The controller deletes this Secret of a HelmChart that is paused.
+        ("", "Secret") => is_chart_values(key) && k3s_owner.is_some_and(|it| it != MANIFEST_FILE),
         // The claim of an ephemeral volume ends with its pod.
         ("", "PersistentVolumeClaim") => controller.is_some_and(|it| it.object_type.kind == "Pod"),
         ("", "ServiceAccount") if metadata.name == "default" => {
@@ -111,8 +132,15 @@ fn is_regenerated(manifest: &Manifest) -> bool {
         }
         ("", "Endpoints") if metadata.labels.contains_key(ENDPOINTS_MANAGER) => true,
         ("apiregistration.k8s.io", _) if metadata.labels.contains_key(AUTOMANAGED) => true,
+        // Many add-ons own their custom resources without marking that owner as the controller.
+        _ if key.definition().is_some() && !metadata.owners.is_empty() => true,
         _ => controller.is_some() || k3s_owner.is_some_and(|kind| kind != MANIFEST_FILE),
     }
+}
+
+/// Returns whether a key has the name under which K3s keeps the values of a HelmChart.
+pub(super) fn is_chart_values(key: &RegistryKey<'_>) -> bool {
+    key.resource == registry::SECRETS && key.name.starts_with(CHART_VALUES)
 }
 
 /// Returns the Helm release that an object belongs to, or that a Secret holds.

@@ -8,9 +8,11 @@ use k3s_server_base::fix_steps::quoted;
 use k3s_server_base::wrap::hanging;
 use k3s_server_cluster::client::ClientTarget;
 
+use super::deletions::apps_elsewhere;
 use super::error::Result;
 use super::preview::{describe_group, selecting_command, when};
 use super::records::client::{DeletionIndex, Records};
+use super::records::groups::{DeletionGroup, least_repeated};
 
 /// The number of deletions that the listing shows: of apps, and of other objects.
 const APPS_MAX: usize = 50;
@@ -23,17 +25,44 @@ const OFFERS_MAX: usize = 5;
 pub async fn text(datastore: &ClientTarget, now: i64) -> Result<String> {
     let mut records = Records::open(datastore).await?;
     records.catch_up().await?;
-    Ok(describe(&records.groups().await?, now))
+    let index = records.groups().await?;
+
+    let mut groups = Vec::new();
+    for group in index.0.iter().rev().filter(|group| !group.namespace().is_empty()) {
+        let is_part_of_app = !apps_elsewhere(&mut records, &index, group).await?.is_empty();
+        if !is_part_of_app && !is_undone(&mut records, &index, group).await? {
+            groups.push(group);
+        }
+    }
+    Ok(describe(groups, now))
 }
 
-fn describe(index: &DeletionIndex, now: i64) -> String {
-    let groups = index.0.iter().rev().filter(|group| !group.namespace().is_empty());
-    let (apps, others): (Vec<_>, Vec<_>) = groups.partition(|group| group.is_app());
-    if apps.is_empty() && others.is_empty() {
-        return "The cluster has no record of a deletion. `k3s-server undelete NAMESPACE` also \
-                searches the backups."
-            .to_owned();
+/// Returns whether `undelete` has brought a group back. The command marks a group before it begins,
+/// so the main objects also have to exist, or to have been deleted again.
+async fn is_undone(
+    records: &mut Records,
+    index: &DeletionIndex,
+    group: &DeletionGroup,
+) -> Result<bool> {
+    let Some(revision) = group.undeleted_at() else { return Ok(false) };
+    let mut later = index.of(group.namespace());
+    later.retain(|other| other.id() > revision);
+
+    for key in group.main_keys() {
+        let is_deleted_again = later.iter().any(|other| other.main_keys().contains(&key));
+        if !is_deleted_again && records.get(key.clone()).await?.is_none() {
+            return Ok(false);
+        }
     }
+    Ok(true)
+}
+
+/// Words the listing of these groups, of which the latest comes first.
+fn describe(groups: Vec<&DeletionGroup>, now: i64) -> String {
+    if groups.is_empty() {
+        return "The cluster has no record of a deletion that can be undone.".to_owned();
+    }
+    let (apps, others): (Vec<_>, Vec<_>) = groups.into_iter().partition(|group| group.is_app());
 
     let mut lines = Vec::new();
     for (title, groups, listed_max) in
@@ -42,17 +71,17 @@ fn describe(index: &DeletionIndex, now: i64) -> String {
         if !groups.is_empty() {
             lines.push(format!("Deleted {title}, the latest first:"));
         }
-        for group in groups.iter().take(listed_max) {
+        let (listed, rest) = least_repeated(groups, listed_max);
+        for group in listed {
             let mut text =
                 format!("{}, {}", when(group.first().began_at, now), describe_group(group));
             if group.undeleted_at().is_some() {
-                text += "; `undelete` has run for it";
+                text += "; `undelete` has not brought all of it back";
             }
             lines.push(format!("  {}", selecting_command(group)));
             lines.push(hanging("    ", &text));
         }
 
-        let rest = groups.get(listed_max..).unwrap_or_default();
         let namespaces = BTreeSet::from_iter(rest.iter().map(|group| group.namespace()));
         if !rest.is_empty() {
             let names = Vec::from_iter(namespaces).join(", ");

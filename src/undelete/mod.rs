@@ -1,5 +1,5 @@
 //! Brings a deleted app back as it was, with the data of its claims. The objects come from the
-//! [`records`] of deletions, or else from a backup.
+//! [`records`] of deletions, or from a backup that the operator names.
 //!
 //! # Structure
 //!
@@ -7,14 +7,14 @@
 //! |---|---|---|
 //! | keeping what is deleted | `kinds` | [`records`] |
 //! | what the records or a backup have | `contents` | `deletions`, [`backups`], `keys` |
-//! | which deletion or backup is taken | | `sources`, `choice` |
+//! | which deletion or backup is taken | | `sources`, `choice`, `terminating` |
 //! | which objects come back, and in which order | `plan` | `cluster`, `releases`, [`search`] |
 //! | which data each claim gets | `claims` | `cluster`, [`search`] |
 //! | which existing objects differ | | `differences` |
 //! | the preview | `undeletion`, [`preview`] | |
-//! | creating and replacing the objects | `edits`, `failures` | [`run`], `custom`, `replace` |
+//! | creating and replacing the objects | `edits`, `pausing`, `failures` | [`run`], `custom`, `replace` |
 //! | the result | | `outcome`, `pods` |
-//! | the command without a namespace, and `--forget` | | [`listing`], [`forget`] |
+//! | the command without a namespace, and `--forget` | `copies` | [`listing`], [`forget`] |
 //!
 //! # Invariants
 //!
@@ -23,6 +23,8 @@
 //!   a missing claim.
 //! - A claim is created only after its volume has its data, and a workload only after all claims.
 //!   So no pod can start early, even if its controller was never deleted.
+//! - A HelmChart or HelmRelease is paused from its creation on, so that no controller upgrades or
+//!   reinstalls the app.
 //! - No progress is stored, because the cluster shows it. The field manager `contents::MANAGER`
 //!   marks an object that lacks its owners, and a volume that lacks its data.
 //! - Memory holds the names of the namespace's objects, but only a bounded part of their content.
@@ -33,6 +35,7 @@ mod choice;
 mod claims;
 mod cluster;
 mod contents;
+mod copies;
 mod custom;
 mod deletions;
 mod differences;
@@ -44,6 +47,7 @@ mod keys;
 mod kinds;
 pub mod listing;
 mod outcome;
+mod pausing;
 mod plan;
 mod pods;
 pub mod preview;
@@ -53,6 +57,7 @@ mod replace;
 pub mod run;
 pub mod search;
 mod sources;
+mod terminating;
 mod undeletion;
 
 pub use cluster::Cluster;

@@ -4,6 +4,8 @@ use std::io::Write;
 
 use k3s_server_appliance::conditions::formatting::one_line;
 use k3s_server_base::fix_steps;
+use k3s_server_k3s::objects::metadata::ObjectType;
+use k3s_server_k3s::service::api_client::Detail;
 
 use super::claims::ClaimPlan;
 use super::cluster::Cluster;
@@ -11,6 +13,7 @@ use super::contents::ObjectId;
 use super::differences::Difference;
 use super::error::{Result, UndeleteError};
 use super::failures::{Failure, Failures, NAMED_MAX};
+use super::pausing::{Installer, PausedObject};
 use super::pods::{self, READY_TIMEOUT};
 use super::preview::{self, count};
 use super::undeletion::Undeletion;
@@ -68,12 +71,34 @@ pub(super) fn report(
         print(out, &format!("\nBack in {namespace}: {back} of {}.", count(promised.len())));
     }
     print(out, &pods::describe_pods(cluster)?);
+    for paused in paused_objects(undeletion, cluster)? {
+        print(out, &format!("\n{}", paused.explain(&cluster.namespace)));
+    }
 
     failures.append(&mut unready);
     let mut shortfalls = of_failures(&failures);
     shortfalls.extend(of_differences(undeletion, deleted));
     shortfalls.extend(of_losses(undeletion));
     check(&shortfalls, undeletion)
+}
+
+/// Returns the app's HelmCharts and HelmReleases that are paused, also by an earlier command.
+fn paused_objects(undeletion: &Undeletion, cluster: &mut Cluster) -> Result<Vec<PausedObject>> {
+    let Undeletion { plan, contents, .. } = undeletion;
+    let mut paused = Vec::new();
+
+    for id in plan.work().chain(&plan.existing) {
+        let Some(installer) = Installer::of(id.group_and_kind()) else { continue };
+        let object_type = &contents.objects[id].object_type;
+        let found = cluster.get(object_type, id, Detail::Whole)?;
+        let Some(object) = found.filter(|object| installer.is_paused(object)) else { continue };
+
+        let config_type = ObjectType::new(&object_type.api_version, "HelmChartConfig");
+        let has_config =
+            installer == Installer::K3sChart && cluster.find(&config_type, id)?.is_some();
+        paused.push(PausedObject { installer, object, has_config });
+    }
+    Ok(paused)
 }
 
 fn of_failures(failures: &Failures) -> Vec<Shortfall> {

@@ -76,8 +76,7 @@ pub(super) enum Stage {
     Claims,
     /// Everything that may start a pod, which includes every custom resource.
     Workloads,
-    /// Webhooks and APIServices, which fail requests until their pods run, and HelmCharts, whose
-    /// controller upgrades the release at once.
+    /// Webhooks and APIServices, which fail requests until their pods run.
     Extensions,
     /// ResourceQuotas, because a new one refuses objects until it has counted the others.
     Quotas,
@@ -99,8 +98,7 @@ impl Stage {
         match id.group_and_kind() {
             ("", "Namespace") => Self::Namespace,
             ("apiextensions.k8s.io", _) => Self::Definitions,
-            ("admissionregistration.k8s.io" | "apiregistration.k8s.io", _)
-            | ("helm.cattle.io", "HelmChart") => Self::Extensions,
+            ("admissionregistration.k8s.io" | "apiregistration.k8s.io", _) => Self::Extensions,
             ("", "ServiceAccount") => Self::Accounts,
             ("", "PersistentVolumeClaim") => Self::Claims,
             ("", "ResourceQuota") => Self::Quotas,

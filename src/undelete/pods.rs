@@ -1,6 +1,6 @@
 //! Waits for the pods of the workloads that are back, and finds out why one has none.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -8,9 +8,10 @@ use k3s_server_base::timings::Timings;
 use k3s_server_base::wrap::hanging;
 use k3s_server_k3s::objects::app::AppPod;
 use k3s_server_k3s::objects::json::{self, items, text};
+use k3s_server_k3s::objects::manifest::Manifest;
 use k3s_server_k3s::objects::metadata::ObjectType;
 use k3s_server_k3s::service::api_client::Detail;
-use serde_json::Value as Json;
+use serde_json::{Value as Json, json};
 
 use super::cluster::Cluster;
 use super::contents::{Contents, ObjectId};
@@ -115,6 +116,21 @@ pub(super) fn is_ready(kind: &str, object: &Json) -> bool {
         }
         _ => number(&status["readyReplicas"]) >= number(&object["spec"]["replicas"]),
     }
+}
+
+/// Returns the pods of the namespace that refer to an object with one of these keys.
+pub(super) fn referring_to(
+    cluster: &mut Cluster,
+    keys: &BTreeSet<String>,
+) -> Result<Vec<Manifest>> {
+    let collection = cluster.collection(&ObjectType::new("v1", "Pod"))?;
+    let mut pods = Vec::new();
+    cluster.api.each(&collection, Detail::Whole, &mut |listed| {
+        // An element of a list has no type of its own.
+        let pod = json!({ "apiVersion": "v1", "kind": "Pod", "metadata": listed["metadata"], "spec": listed["spec"] });
+        pods.extend(Manifest::of_json(&pod).filter(|pod| !pod.references().is_disjoint(keys)));
+    })?;
+    Ok(pods)
 }
 
 /// Says how many pods of the namespace are ready, and why the others are not.

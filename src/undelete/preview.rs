@@ -11,7 +11,8 @@ use super::claims::{ClaimPlan, CopyPlan, VolumeStep};
 use super::contents::ObjectId;
 use super::differences::{Difference, RecreatedClaim};
 use super::kinds::Omission;
-use super::records::groups::DeletionGroup;
+use super::pausing::Installer;
+use super::records::groups::{DeletionGroup, least_repeated};
 use super::undeletion::{Source, Undeletion};
 
 /// The number of names of one kind that are listed for the objects that come back, and for others.
@@ -41,6 +42,10 @@ pub fn text(undeletion: &Undeletion, now: i64) -> String {
     }
 
     lines.extend(section("Data of the claims:", claims(undeletion, now)));
+    lines.extend(section(
+        "Paused until you hand them back, so that no controller upgrades the app:",
+        paused(undeletion),
+    ));
     lines.extend(section("To replace, after which their pods restart:", replaced(undeletion, now)));
     lines.extend(section("Different from what they were, and not changed:", different(undeletion)));
     lines.extend(section("Not coming back:", not_coming_back(undeletion)));
@@ -55,7 +60,7 @@ pub fn text(undeletion: &Undeletion, now: i64) -> String {
     ));
 
     let unreadable = undeletion.unreadable_backups.iter().map(|it| hanging("  ", &one_line(it)));
-    let title = "Backups that cannot be read, and may have more or newer objects:";
+    let title = "Backups that cannot be read, and may have what the records lack:";
     lines.extend(section(title, unreadable.collect()));
     lines.join("\n")
 }
@@ -116,12 +121,7 @@ fn describe_key(key: &str) -> String {
 /// objects.
 pub(super) fn describe_group(group: &DeletionGroup) -> String {
     let parts = group.parts();
-    let mut keys: Vec<_> =
-        parts.iter().flat_map(|part| part.workloads.iter().chain(part.claims.keys())).collect();
-    if keys.is_empty() {
-        keys.extend(parts.iter().flat_map(|part| &part.examples));
-    }
-
+    let keys = group.main_keys();
     let objects =
         parts.iter().map(|part| part.objects).sum::<u64>().try_into().unwrap_or(usize::MAX);
     let names: Vec<_> = keys.iter().take(OTHER_NAMES_MAX).map(|key| describe_key(key)).collect();
@@ -147,6 +147,11 @@ fn by_kind<'a>(
         lines.push(hanging(&format!("{indent}{}: ", one_line(&same_kind[0].kind)), &text));
     }
     lines
+}
+
+fn paused(undeletion: &Undeletion) -> Vec<String> {
+    let missing = undeletion.plan.missing.iter();
+    by_kind("  ", missing.filter(|id| Installer::of(id.group_and_kind()).is_some()), NAMES_MAX)
 }
 
 fn claims(undeletion: &Undeletion, now: i64) -> Vec<String> {
@@ -375,6 +380,7 @@ const fn reason(omission: Omission) -> &'static str {
         Omission::IsBeingDeleted => "because they still exist, although they are being deleted",
         Omission::OtherRevision => "because Helm uses other revisions of these releases",
         Omission::NodePassword => "because they would keep a new card from joining",
+        Omission::OfOtherApp => "because they come back with their apps in other namespaces",
     }
 }
 
@@ -407,7 +413,13 @@ fn other_deletions(undeletion: &Undeletion, now: i64) -> Vec<String> {
     let (apps, others): (Vec<_>, Vec<_>) =
         undeletion.other_deletions.iter().partition(|it| it.is_app());
 
-    let mut lines = first_lines(apps.into_iter().map(line).collect(), OTHER_APPS_MAX);
-    lines.extend(first_lines(others.into_iter().map(line).collect(), OTHER_DELETIONS_MAX));
+    let mut lines = Vec::new();
+    for (groups, listed_max) in [(apps, OTHER_APPS_MAX), (others, OTHER_DELETIONS_MAX)] {
+        let (listed, rest) = least_repeated(groups, listed_max);
+        lines.extend(listed.into_iter().map(line));
+        if !rest.is_empty() {
+            lines.push(format!("  and {} more", rest.len()));
+        }
+    }
     lines
 }

@@ -1,7 +1,8 @@
 //! Makes Helm regard the release of an app that comes back as deployed.
 //!
 //! `helm uninstall` marks the release's Secret before it deletes anything, and `--keep-history`
-//! leaves that Secret behind. `helm upgrade` refuses such a release.
+//! leaves that Secret behind. `helm upgrade` refuses such a release, and also one whose last
+//! upgrade was interrupted.
 
 use std::collections::BTreeSet;
 
@@ -28,7 +29,7 @@ pub(super) fn add_deployed_revisions(
         deleted.filter_map(|id| contents.objects[id].release.clone()).collect();
 
     for release in releases {
-        let Some((secret, number)) = uninstalled_revision(contents, cluster, &release)? else {
+        let Some((secret, number)) = revision_to_repair(contents, cluster, &release)? else {
             continue;
         };
         let Some(deployed) = helm::deployed(&secret, number) else {
@@ -37,15 +38,37 @@ pub(super) fn add_deployed_revisions(
                 UndeleteError::new(text).fix("name a backup from before the uninstall with --from")
             );
         };
-        let key = registry::key(registry::SECRETS, &scope.namespace, &deployed.metadata.name);
-        contents.add_manifest(scope, &key, deployed, Position::default(), Relation::Part);
+
+        let mut secrets = superseded_revisions(contents, &release, number);
+        secrets.push(deployed);
+        for secret in secrets {
+            let key = registry::key(registry::SECRETS, &scope.namespace, &secret.metadata.name);
+            contents.add_manifest(scope, &key, secret, Position::default(), Relation::Part);
+        }
     }
     Ok(())
 }
 
-/// Returns the Secret of a release's latest revision if that is uninstalled, with the number of the
-/// revision that takes its place.
-fn uninstalled_revision(
+/// Returns the deployed revisions before this number as superseded ones. An upgrade that has not
+/// succeeded leaves one, and `helm rollback` goes back to it.
+fn superseded_revisions(contents: &Contents, release: &str, latest: u32) -> Vec<Manifest> {
+    let mut secrets = Vec::new();
+    for (id, object) in &contents.objects {
+        if let Some(revision) = release_revision(id)
+            && revision.release == release
+            && revision.number < latest
+            && let Some(secret) = object.manifest.as_deref()
+            && helm::is_deployed(&secret.metadata)
+        {
+            secrets.extend(helm::superseded(secret, revision.number));
+        }
+    }
+    secrets
+}
+
+/// Returns the Secret of a release's latest revision if that needs a repair, with the number of the
+/// revision that takes its place. Helm may still be working on an existing one that is pending.
+fn revision_to_repair(
     contents: &Contents,
     cluster: &mut Cluster,
     release: &str,
@@ -65,6 +88,6 @@ fn uninstalled_revision(
 
     let Some((number, id)) = stored else { return Ok(None) };
     let secret = contents.objects[id].manifest.as_deref();
-    let uninstalled = secret.filter(|secret| helm::is_uninstalled(&secret.metadata));
-    Ok(uninstalled.map(|secret| (secret.clone(), number)))
+    let to_repair = secret.filter(|secret| helm::needs_repair(&secret.metadata));
+    Ok(to_repair.map(|secret| (secret.clone(), number)))
 }

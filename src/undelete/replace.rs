@@ -21,14 +21,14 @@ use k3s_server_volumes::restore::command::RestoreCommand;
 use serde_json::{Value as Json, json};
 
 use super::backups::LazyBackups;
-use super::cluster::{Cluster, secret_type};
+use super::cluster::{Cluster, claim_type, secret_type};
 use super::contents::{ObjectId, REPLACING_MANAGER};
 use super::differences::{self, COPY_LABEL, DATA_SOURCE, Difference};
 use super::error::{Result, UndeleteError};
 use super::failures::{Failure, Failures};
 use super::outcome::print;
 use super::plan::LiveObject;
-use super::pods::{READY_TIMEOUT, poll};
+use super::pods::{self, READY_TIMEOUT, poll};
 use super::undeletion::Undeletion;
 
 /// The part of a Secret's name that the name of its copy keeps. A name may have 253 characters.
@@ -73,17 +73,8 @@ impl<'a, 'b> Replacement<'a, 'b> {
         }
         self.each_secret(&mut |id, stored| replace_secret(cluster, id, stored, out))?;
 
-        let pods = cluster.collection(&pod_type())?;
-        cluster.api.each(&pods, Detail::Whole, &mut |listed| {
-            // An element of a list has no type of its own.
-            let pod = json!({ "apiVersion": "v1", "kind": "Pod", "metadata": listed["metadata"], "spec": listed["spec"] });
-            if let Some(pod) = Manifest::of_json(&pod)
-                && !pod.runs_to_completion()
-                && !pod.references().is_disjoint(&keys)
-            {
-                self.outdated_pods.push(pod.metadata);
-            }
-        })?;
+        let pods = pods::referring_to(cluster, &keys)?.into_iter();
+        self.outdated_pods.extend(pods.filter(|it| !it.runs_to_completion()).map(|it| it.metadata));
         Ok(())
     }
 
@@ -118,7 +109,7 @@ impl<'a, 'b> Replacement<'a, 'b> {
         let access = ServerAccess { datastore: &cluster.datastore, out };
         block_on(Operator::new(access).restore(&command))??;
 
-        let collection = cluster.collection(&ObjectType::new("v1", "PersistentVolumeClaim"))?;
+        let collection = cluster.collection(&claim_type())?;
         for (id, claim) in claims {
             let patch =
                 json!({ "metadata": { "annotations": { DATA_SOURCE: claim.earlier_volume } } });

@@ -489,7 +489,7 @@ const fn stage_name(stage: Stage) -> &'static str {
         Stage::Settings => "Secrets, Services and settings",
         Stage::Claims => "claims",
         Stage::Workloads => "workloads and custom resources",
-        Stage::Extensions => "webhooks, APIServices and HelmCharts",
+        Stage::Extensions => "webhooks and APIServices",
         Stage::Quotas => "quotas",
     }
 }

@@ -4,7 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use k3s_server_k3s::objects::metadata::ObjectType;
 use k3s_server_k3s::objects::references::refers_to;
 use k3s_server_k3s::objects::registry::{self, RegistryKey};
 use k3s_server_k3s::service::api_client::Detail;
@@ -13,7 +12,7 @@ use k3s_server_volumes::state::VolumeClusterState;
 
 use super::backups::LazyBackups;
 use super::claims::{ClaimPlan, LiveVolume, MissingClaim};
-use super::cluster::{Cluster, volume_type};
+use super::cluster::{Cluster, claim_type, volume_type};
 use super::contents::{Contents, ObjectId, Relation};
 use super::differences::{Difference, Differences, RecreatedClaim};
 use super::error::{Result, UndeleteError};
@@ -22,6 +21,7 @@ use super::pods::poll;
 use super::records::client::DeletionIndex;
 use super::records::groups::DeletionGroup;
 use super::sources::{Candidate, Sources};
+use super::terminating;
 use super::undeletion::{Request, Source, SourceChoice, Undeletion};
 
 /// The time within which the provisioner normally deletes a volume.
@@ -37,7 +37,10 @@ pub fn plan(
     cluster.check_namespace()?;
     wait_for_provisioner(cluster, request)?;
     // In this order, a claim that is being deleted is either listed or recorded.
-    cluster.list(&ObjectType::new("v1", "PersistentVolumeClaim"), None)?;
+    cluster.list(&claim_type(), None)?;
+    if request.source == SourceChoice::Latest && request.scope.selector.selects_all() {
+        terminating::check_all_claims(cluster)?;
+    }
     let mut index = DeletionIndex::default();
     if !matches!(request.source, SourceChoice::Backup(_)) {
         index = cluster.with_records(async |records| {
@@ -46,17 +49,10 @@ pub fn plan(
         })?;
     }
 
-    let mut sources = Sources {
-        backups,
-        cluster,
-        request,
-        index,
-        namespaces: BTreeSet::new(),
-        unreadable: Vec::new(),
-    };
+    let mut sources = Sources { backups, cluster, request, index, unreadable: BTreeSet::new() };
     let mut chosen = sources.choose()?;
     sources.complete(&mut chosen)?;
-    check_terminating_claims(sources.cluster, &chosen)?;
+    terminating::check_claims_of(sources.cluster, &chosen)?;
 
     let state = sources.cluster.volumes()?;
     let differences = sources.differences(&chosen, &state)?;
@@ -82,7 +78,7 @@ pub fn plan(
         undefined: undefined(sources.cluster, &chosen)?,
         other_deletions,
         dependent_deletions,
-        unreadable_backups: sources.unreadable.into_iter().map(|error| error.text).collect(),
+        unreadable_backups: sources.unreadable.into_iter().collect(),
         source: chosen.source,
         contents: chosen.contents,
         plan: chosen.plan,
@@ -131,29 +127,6 @@ fn dependents(
         }
     }
     found
-}
-
-/// Fails if a claim of the app is about to disappear, because its StatefulSet would make an empty
-/// one.
-fn check_terminating_claims(cluster: &Cluster, chosen: &Candidate) -> Result<()> {
-    let namespace = &cluster.namespace;
-    let needs = chosen.plan.work().flat_map(|id| &chosen.contents.objects[id].needs);
-    let needs: BTreeSet<_> = needs.collect();
-
-    for (id, _) in cluster.live.iter().filter(|(id, it)| id.is_claim() && it.is_being_deleted) {
-        let name = &id.name;
-        let key = registry::key(registry::CLAIMS, namespace, name);
-        if chosen.plan.terminating_claims().any(|it| it == id)
-            || needs.iter().any(|it| refers_to(it, &key))
-        {
-            let text = format!("the claim {namespace}/{name} is still being deleted");
-            return Err(UndeleteError::new(text).fix(format!(
-                "wait until the pods that use it have ended, or stop them; `kubectl describe pvc \
-                 {name} --namespace {namespace}` names them"
-            )));
-        }
-    }
-    Ok(())
 }
 
 /// Returns the existing claims that the returning workloads use. If no workload returns, any claim

@@ -9,7 +9,7 @@ use super::cluster::Cluster;
 use super::contents::{Contents, Relation};
 use super::deletions::RecordReader;
 use super::differences::{self, Differences};
-use super::error::{Result, UndeleteError};
+use super::error::Result;
 use super::plan::ObjectPlan;
 use super::records::client::DeletionIndex;
 use super::records::groups::DeletionGroup;
@@ -32,10 +32,8 @@ pub(super) struct Sources<'a, 'b> {
     pub(super) cluster: &'a mut Cluster,
     pub(super) request: &'a Request,
     pub(super) index: DeletionIndex,
-    /// The namespaces in the backups that were read.
-    pub(super) namespaces: BTreeSet<String>,
-    /// The reasons why backups could not be read.
-    pub(super) unreadable: Vec<UndeleteError>,
+    /// The reasons why backups could not be searched for what the records lack.
+    pub(super) unreadable: BTreeSet<String>,
 }
 
 impl Sources<'_, '_> {
@@ -60,16 +58,10 @@ impl Sources<'_, '_> {
         self.compare(Source::Records { group: group.clone(), supplement: None }, contents)
     }
 
-    /// Reads a backup, and compares it with the cluster. Returns `None` if it cannot be read.
-    pub(super) fn read_backup(&mut self, backup: &Backup) -> Result<Option<Candidate>> {
-        let Some(contents) = self.scan(backup)? else { return Ok(None) };
-        self.namespaces.extend(contents.namespaces.iter().cloned());
-        self.compare(Source::Backup(backup.clone()), contents).map(Some)
-    }
-
-    fn scan(&mut self, backup: &Backup) -> Result<Option<Contents>> {
-        let scanned = self.backups.get()?.scan(backup, &self.request.scope);
-        Ok(scanned.map_err(|error| self.unreadable.push(error)).ok())
+    /// Reads a backup, and compares it with the cluster.
+    pub(super) fn read_backup(&mut self, backup: &Backup) -> Result<Candidate> {
+        let contents = self.backups.get()?.scan(backup, &self.request.scope)?;
+        self.compare(Source::Backup(backup.clone()), contents)
     }
 
     fn compare(&mut self, source: Source, contents: Contents) -> Result<Candidate> {
@@ -78,11 +70,15 @@ impl Sources<'_, '_> {
         Ok(Candidate { source, contents, plan })
     }
 
-    /// Adds to the chosen source what only that one is worth the time for.
+    /// Adds what takes too long to read for every candidate: the objects that only a backup can
+    /// open or supply, and a deployed revision of each Helm release.
     pub(super) fn complete(&mut self, chosen: &mut Candidate) -> Result<()> {
         let Candidate { source, contents, plan } = chosen;
         match source {
-            Source::Records { supplement, .. } => *supplement = self.fill_from_backups(contents)?,
+            Source::Records { supplement, .. } => {
+                self.open_with_retired_keys(contents)?;
+                *supplement = self.take_missing_values(contents)?;
+            }
             Source::Backup(_) => self.forget_existing_unreadable(contents)?,
         }
 
@@ -100,38 +96,75 @@ impl Sources<'_, '_> {
         Ok(())
     }
 
-    /// Takes from the backups the keys that were retired since a deletion, and the values for which
-    /// the records had no room. Returns the backup with the values that are not in memory.
-    fn fill_from_backups(&mut self, contents: &mut Contents) -> Result<Option<Backup>> {
-        let mut supplement = None;
-        if contents.unreadable.is_empty() {
-            return Ok(supplement);
+    /// Opens the encrypted records with the keys that were retired since their deletion, which only
+    /// the backups still have.
+    fn open_with_retired_keys(&mut self, contents: &mut Contents) -> Result<()> {
+        if !contents.has_locked_records() {
+            return Ok(());
         }
 
-        for backup in self.backups.get()?.newest_first().into_iter().take(SUPPLEMENTS_MAX) {
-            let Some(mut in_backup) = self.scan(&backup)? else { continue };
+        for backup in self.newest_backups()? {
+            // Reading a backup adds its keys to the known ones.
+            self.scan_if_readable(&backup)?;
             let keys = &self.backups.get()?.secret_keys;
-
             for (key, record) in std::mem::take(&mut contents.unreadable) {
-                let modified = record.modified;
                 contents.add_record(&self.request.scope, keys, &key, record, Relation::Part);
-                if contents.unreadable.contains_key(&key)
-                    && let Some((id, object)) = in_backup.take(&key)
-                    && object.position.revision == modified
-                    && (object.manifest.is_some()
-                        || *supplement.get_or_insert(backup.clone()) == backup)
-                {
-                    contents.insert(id, object);
-                }
             }
-            if contents.unreadable.is_empty() {
+            if !contents.has_locked_records() {
                 break;
             }
         }
-        Ok(supplement)
+        Ok(())
     }
 
-    /// Drops the unreadable objects of a backup that the cluster does not lack.
+    /// Takes the values for which the records had no room from the backups that have them
+    /// unchanged. Returns the one backup whose values are not all in memory, and are read again.
+    fn take_missing_values(&mut self, contents: &mut Contents) -> Result<Option<Backup>> {
+        let mut backup_to_read_again = None;
+        if contents.records_without_value().is_empty() {
+            return Ok(None);
+        }
+
+        for backup in self.newest_backups()? {
+            let Some(mut in_backup) = self.scan_if_readable(&backup)? else { continue };
+            let may_read_again = backup_to_read_again.is_none();
+
+            for (key, modified) in contents.records_without_value() {
+                let Some((id, object)) = in_backup.take(&key) else { continue };
+                let is_in_memory = object.manifest.is_some();
+                if object.position.revision != modified || !(is_in_memory || may_read_again) {
+                    continue;
+                }
+                if !is_in_memory {
+                    backup_to_read_again = Some(backup.clone());
+                }
+                contents.insert(id, object);
+            }
+            if contents.records_without_value().is_empty() {
+                break;
+            }
+        }
+        Ok(backup_to_read_again)
+    }
+
+    fn newest_backups(&mut self) -> Result<Vec<Backup>> {
+        let mut backups = self.backups.get()?.newest_first();
+        backups.truncate(SUPPLEMENTS_MAX);
+        Ok(backups)
+    }
+
+    /// Reads a backup, or notes for the preview why it cannot be read.
+    fn scan_if_readable(&mut self, backup: &Backup) -> Result<Option<Contents>> {
+        match self.backups.get()?.scan(backup, &self.request.scope) {
+            Ok(contents) => Ok(Some(contents)),
+            Err(error) => {
+                self.unreadable.insert(error.text);
+                Ok(None)
+            }
+        }
+    }
+
+    /// Drops the unreadable objects of a backup that still exist in the cluster.
     fn forget_existing_unreadable(&self, contents: &mut Contents) -> Result<()> {
         if contents.unreadable.is_empty() {
             return Ok(());

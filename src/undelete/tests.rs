@@ -12,18 +12,20 @@ use k3s_server_k3s::objects::manifest::{Allocation, Manifest};
 use k3s_server_k3s::objects::schema::{PersistentVolume, PersistentVolumeClaim, Pod, SecretObject};
 use k3s_server_k3s::objects::{Object as _, registry, stored};
 use k3s_server_k3s::service::api_client::ApiError;
+use k3s_server_volumes::records::{BackupTarget, Generation, VolumeRecord};
 use k3s_server_volumes::restore::deleted::{Completeness, EarlierData};
-use k3s_server_volumes::state::VolumeClusterState;
+use k3s_server_volumes::state::{ClaimFacts, Volume, VolumeClusterState};
 use serde_json::{Value as Json, json};
 
 use super::claims::{ClaimPlan, LiveVolume, MissingClaim, VolumeStep};
 use super::contents::{Contents, KEPT_BYTES_MAX, ObjectId, Position, Scope};
+use super::copies::DeletedCopies;
 use super::differences::{self, Difference, Differences, RecreatedClaim};
 use super::failures::{self, Failure, Failures, Refusal};
 use super::plan::{LiveObject, LiveObjects, ObjectPlan, Stage};
 use super::records::client::DeletionIndex;
 use super::records::format::Deletion;
-use super::records::groups::DeletionGroup;
+use super::records::groups::{DeletionGroup, ROUTINE_MIN, least_repeated};
 use super::{choice, edits, listing, pods};
 
 /// A LoadBalancer with the address 10.43.0.80, and the node ports 30080, 30443 and 30090.
@@ -191,6 +193,8 @@ fn plan_leaves_out_what_controllers_make_and_keeps_what_they_cannot() {
         controlled("v1 Pod web-1", "apps/v1 ReplicaSet web"),
         plain("v1 Pod bare"),
         plain("helm.cattle.io/v1 HelmChart shop"),
+        plain("admissionregistration.k8s.io/v1 ValidatingWebhookConfiguration policy"),
+        object("scan.invalid/v1 Report daily", json!({ "ownerReferences": [{ "kind": "Pod" }] })),
         helper,
         service,
         plain("v1 Endpoints web"),
@@ -223,10 +227,10 @@ fn plan_leaves_out_what_controllers_make_and_keeps_what_they_cannot() {
         Accounts: ServiceAccount robot
         Settings: Endpoints printer, Ingress web, Secret generated, Service printer, Service web
         Claims: PersistentVolumeClaim owned
-        Workloads: Cluster db, CronJob nightly, Pod bare
-        Extensions: HelmChart shop
+        Workloads: Cluster db, CronJob nightly, HelmChart shop, Pod bare
+        Extensions: ValidatingWebhookConfiguration policy
         Quotas: ResourceQuota limits
-        left out, Regenerated: ConfigMap kube-root-ca.crt, Endpoints web, Lease leader, PersistentVolumeClaim ephemeral, Pod web-1, ServiceAccount default, StatefulSet of-operator
+        left out, Regenerated: ConfigMap kube-root-ca.crt, Endpoints web, Lease leader, PersistentVolumeClaim ephemeral, Pod web-1, Report daily, ServiceAccount default, StatefulSet of-operator
         left out, Event: Event started
         left out, RunsOnce: Job migrate, Pod helper
         left out, WasBeingDeleted: ConfigMap leaving
@@ -698,5 +702,69 @@ fn status_offers_the_command_only_for_a_recorded_claim_and_selects_its_deletion(
     ] {
         let offers = listing::offers(&volumes, &DeletionIndex(DeletionGroup::all(deletions)));
         assert_eq!(offers.first().and_then(|line| line.split('`').nth(1)), expected);
+    }
+}
+
+/// Returns the deletion of one object in the shop.
+fn deletion_of(id: i64, resource: &str) -> Deletion {
+    let examples = vec![registry::key(resource, "shop", &id.to_string())];
+    Deletion { namespace: "shop".to_owned(), id, examples, ..Deletion::default() }
+}
+
+/// Release 0.12.0 has recorded the endpoint of a pod as a workload.
+#[test]
+fn claim_joins_its_app_although_a_custom_resource_was_deleted_with_it() {
+    let app = Deletion { has_pods: true, ..deletion_of(1, "deployments") };
+    let mut claim = Deletion { follows: [1].into(), ..deletion_of(2, registry::CLAIMS) };
+    claim.workloads.insert(registry::key("cilium.io/ciliumendpoints", "shop", "web-1"));
+
+    assert_eq!(DeletionGroup::all(vec![app, claim]).len(), 1);
+}
+
+#[test]
+fn routine_of_an_add_on_does_not_push_an_earlier_deletion_off_a_list() {
+    let mut deletions = vec![deletion_of(0, "ingress")];
+    deletions.extend((1..).take(ROUTINE_MIN).map(|id| deletion_of(id, "ci.invalid/runs")));
+    deletions.extend((100..200).map(|id| deletion_of(id, "configmaps")));
+    let groups = DeletionGroup::all(deletions);
+
+    let (listed, _) = least_repeated(groups.iter().rev().collect(), 3);
+
+    assert_eq!(Vec::from_iter(listed.iter().map(|group| group.id())), [199, 198, 0]);
+    assert_eq!(groups.iter().filter(|group| group.is_routine()).count(), ROUTINE_MIN);
+}
+
+#[test]
+fn only_the_own_copies_of_the_deleted_claims_in_the_namespace_are_deleted() {
+    let mut state = VolumeClusterState::default();
+    for (name, claim, successes) in [
+        ("deleted", "shop/deleted", 1),
+        ("of-other-namespace", "shop-staging/deleted", 1),
+        ("bound", "shop/bound", 1),
+        ("retained", "shop/retained", 1),
+        ("lost", "shop/lost", 1),
+        ("adopted", "shop/adopted", 0),
+    ] {
+        let mut record = VolumeRecord { claim: claim.to_owned(), ..VolumeRecord::default() };
+        let repository = record.repository_mut(&BackupTarget::S3);
+        repository.generations.push(Generation::default());
+        repository.successes = successes;
+        repository.attempted_at = 1;
+        state.records.insert(name.to_owned(), (record, 1));
+    }
+    for (name, is_released) in [("bound", false), ("retained", true)] {
+        let claim = format!("shop/{name}");
+        let volume = Volume { name: name.to_owned(), claim, is_released, ..Volume::default() };
+        state.volumes.insert(name.to_owned(), volume);
+    }
+    let lost = ClaimFacts { is_bound: true, ..ClaimFacts::default() };
+    state.claims.insert("shop/lost".to_owned(), lost);
+
+    let copies = DeletedCopies::of(&state, "shop");
+
+    assert_eq!(Vec::from_iter(copies.deletable.iter().map(|copy| &copy.volume)), ["deleted"]);
+    let preview = copies.preview().join("\n");
+    for kept in ["shop/retained", "shop/lost", "shop/adopted"] {
+        assert!(preview.contains(kept), "{preview}");
     }
 }

@@ -15,7 +15,7 @@ use super::records::groups::DeletionGroup;
 /// The source that the operator has asked for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum SourceChoice {
-    /// The latest deletion of an app, or else a backup.
+    /// The latest deletion of an app.
     #[default]
     Latest,
     Deletion(i64),

@@ -54,15 +54,36 @@ pub fn is_uninstalled(secret: &Metadata) -> bool {
     secret.labels.get("status").is_some_and(|it| it == "uninstalling" || it == "uninstalled")
 }
 
+/// Returns whether the last operation on a release's Secret was an uninstall, has failed or was
+/// interrupted. Helm refuses to upgrade most such releases, and K3s reinstalls them.
+pub fn needs_repair(secret: &Metadata) -> bool {
+    let is_unfinished = |status: &String| status == "failed" || status.starts_with("pending-");
+    is_uninstalled(secret) || secret.labels.get("status").is_some_and(is_unfinished)
+}
+
+/// Returns whether a release's Secret is that of the last revision that has succeeded.
+pub fn is_deployed(secret: &Metadata) -> bool {
+    secret.labels.get("status").is_some_and(|status| status == "deployed")
+}
+
 /// Returns the Secret that has the content of a release's Secret as a deployed revision with this
 /// number. Returns `None` if the release cannot be decoded.
 pub fn deployed(secret: &Manifest, number: u32) -> Option<Manifest> {
+    with_status(secret, number, "deployed")
+}
+
+/// Works like [`deployed`], for a revision that a later one has replaced.
+pub fn superseded(secret: &Manifest, number: u32) -> Option<Manifest> {
+    with_status(secret, number, "superseded")
+}
+
+fn with_status(secret: &Manifest, number: u32, status: &str) -> Option<Manifest> {
     let Metadata { name, namespace, labels, .. } = &secret.metadata;
     let revision = ReleaseRevision { number, ..ReleaseRevision::of_secret(name)? };
 
     let mut release = decode(secret)?;
     let info = release.get_mut("info")?.as_object_mut()?;
-    info.insert("status".to_owned(), "deployed".into());
+    info.insert("status".to_owned(), status.into());
     info.insert("description".to_owned(), "Brought back by k3s-server undelete".into());
     info.remove("deleted");
     release["version"] = number.into();
@@ -72,7 +93,7 @@ pub fn deployed(secret: &Manifest, number: u32) -> Option<Manifest> {
     GzEncoder::new(text.as_bytes(), Compression::best()).read_to_end(&mut compressed).ok()?;
 
     let mut labels = labels.clone();
-    labels.insert("status".to_owned(), "deployed".to_owned());
+    labels.insert("status".to_owned(), status.to_owned());
     labels.insert("version".to_owned(), number.to_string());
     let object = json!({
         "apiVersion": "v1",

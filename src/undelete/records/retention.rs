@@ -2,16 +2,19 @@
 //! [`Lookup`].
 //!
 //! A deletion stays for 30 days, and after that for as long as its app has data. When space is
-//! short, the deletions without an app go first, and then the apps without data, each the oldest
-//! first. The apps with data lose their protection only if they alone take most of the limit.
+//! short, the deletions that were repeated most often go first, so that an add-on displaces only
+//! its own. The other deletions without an app follow, and then the apps without data, each the
+//! oldest first. The apps with data lose their protection only if they alone take most of the
+//! limit.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use k3s_server_k3s::objects::references::{first_claim, refers_to};
 use k3s_server_store::mvcc::StoreError;
 
 use super::format::Deletion;
-use super::groups::{DeletionGroup, PAUSE_MAX};
+use super::groups::{DeletionGroup, PAUSE_MAX, ROUTINE_MIN};
 use super::ledger::{Lookup, Now};
 
 /// The seconds for which a deletion is kept.
@@ -43,6 +46,14 @@ impl RankedGroup {
         now.is_synchronized && self.group.parts().iter().all(has_expired)
     }
 
+    /// Returns how often the deletion was repeated, if that was often enough to be a routine. The
+    /// objects of an app outside its namespace stay as long as that app.
+    fn routine_repetitions(&self) -> Option<usize> {
+        let repetitions = self.group.repetitions();
+        let is_of_other_app = !self.group.is_app() && self.importance != Importance::WithoutApp;
+        if repetitions >= ROUTINE_MIN && !is_of_other_app { Some(repetitions) } else { None }
+    }
+
     /// Returns whether more objects may follow, which would look like a complete deletion.
     fn is_in_progress(&self, now: Now) -> bool {
         self.group.parts().iter().any(|part| now.seconds.abs_diff(part.ended_at) <= PAUSE_MAX)
@@ -63,7 +74,8 @@ pub(super) fn to_erase(
 
     let mut used_bytes: u64 = groups.iter().map(RankedGroup::bytes).sum();
     groups.retain(|it| it.importance != Importance::AppWithData && !it.is_in_progress(now));
-    groups.sort_by_key(|it| (!it.has_expired(now), it.importance));
+    groups
+        .sort_by_key(|it| (!it.has_expired(now), Reverse(it.routine_repetitions()), it.importance));
 
     let mut erased = Vec::new();
     for ranked in groups {

@@ -30,6 +30,7 @@ mod settings;
 mod stolen_card;
 mod stopping;
 mod undelete;
+mod undelete_helm_chart;
 mod volume_annotations;
 mod volume_apps;
 mod volume_budget;
@@ -234,6 +235,11 @@ pub const EVENTS: &[Event] = &[
         "undelete-chart",
         "a changed password; a new installation",
         undelete::undelete_changed_chart,
+    ),
+    with_addons(
+        "helm-chart-deleted",
+        "three HelmCharts are deleted; `undelete`",
+        undelete_helm_chart::deleted_helm_charts,
     ),
     with_addons(
         "last-copy",

@@ -73,6 +73,68 @@ fn a_recreated_claim_gets_its_earlier_data_only_by_the_printed_command() {
     assert_eq!(shell(&storage, "cat pvc-1/data"), "newest\n");
 }
 
+/// Runs `undelete default --forget` with these options, and returns its output.
+fn forget_app(lab: &Lab, options: &[&str]) -> String {
+    let command = lab.start_any(&[&["undelete", "default", "--forget"], options].concat());
+    let (is_done, printed) = lab.finish(command);
+    assert!(is_done, "{printed}");
+    printed
+}
+
+/// Returns a cluster whose claim has had the volume `pvc-1`, which has a copy, and now has `pvc-2`.
+fn with_recreated_claim() -> Lab {
+    let mut lab = Lab::new(2, "");
+    lab.enable(&[]);
+    lab.delete_volume(VOLUME);
+    shell(&lab.card(OWNER), "rm -r storage/pvc-1");
+    lab.add_volume("pvc-2");
+    lab
+}
+
+#[test]
+fn an_app_that_is_gone_loses_its_copies_and_notices_only_with_the_option() {
+    let lab = with_recreated_claim();
+    lab.succeeds(&["backup"]);
+    lab.condition("volume-claim-recreated");
+    let secret = br#"{"apiVersion":"v1","kind":"Secret","metadata":{"name":"db"}}"#;
+    let delete_secret = || {
+        lab.put("/registry/secrets/default/db", secret);
+        lab.cluster.any().ctl(&["del", "/registry/secrets/default/db"]);
+    };
+
+    delete_secret();
+    forget_app(&lab, &["--yes"]);
+    let preview = forget_app(&lab, &["--delete-copies", "--dry-run"]);
+    assert!(preview.contains(VOLUME) && !preview.contains("pvc-2"), "{preview}");
+    assert_eq!(lab.generations(), [1]);
+
+    delete_secret();
+    forget_app(&lab, &["--delete-copies", "--yes"]);
+
+    assert_eq!(lab.generations(), [0; 0]);
+    assert!(!lab.card(RECEIVER).join("store").join(VOLUME).exists());
+    assert!(lab.state().record("pvc-2").last_generation().is_some());
+    assert!(!lab.condition_ids().contains(&"volume-claim-recreated".to_owned()));
+    assert_eq!(lab.cluster.any().ctl(&["get", "--prefix", "/k3s-server-deleted/"]), "");
+}
+
+#[test]
+fn an_app_that_is_gone_leaves_the_copies_that_an_existing_claim_needs() {
+    let lab = with_recreated_claim();
+    lab.apply_fix("volume-claim-recreated", 0);
+    shell(&lab.card(OWNER), "echo newest >storage/pvc-2/data");
+    lab.succeeds(&["backup"]);
+
+    // A restore of the datastore brings back the first volume, whose newest data is in the second.
+    lab.delete_volume("pvc-2");
+    shell(&lab.card(OWNER), "rm -r storage/pvc-2");
+    lab.store_volume(VOLUME, CLAIM);
+    forget_app(&lab, &["--delete-copies", "--yes"]);
+
+    lab.succeeds(&["restore"]);
+    assert_eq!(shell(&lab.volume(OWNER), "cat data"), "newest\n");
+}
+
 #[test]
 fn a_storage_path_that_is_copied_keeps_its_history_or_is_not_rolled_back() {
     let mut lab = Lab::new(2, "");

@@ -17,16 +17,19 @@ use tokio::runtime::{Builder, Runtime};
 use crate::support::machine::Machine;
 
 /// The kinds that are served: the path of their group, the kind and the resource.
-const KINDS: [(&str, &str, &str); 11] = [
+const KINDS: [(&str, &str, &str); 14] = [
     ("/api/v1", "Namespace", "namespaces"),
     ("/api/v1", "Secret", "secrets"),
     ("/api/v1", "ConfigMap", "configmaps"),
     ("/api/v1", "ServiceAccount", "serviceaccounts"),
     ("/api/v1", "PersistentVolume", "persistentvolumes"),
+    ("/api/v1", "PersistentVolumeClaim", "persistentvolumeclaims"),
     ("/api/v1", "Pod", "pods"),
     ("/apis/apps/v1", "Deployment", "deployments"),
     ("/apis/lab.invalid/v1", "Account", "accounts"),
     ("/apis/helm.cattle.io/v1", "HelmChart", "helmcharts"),
+    ("/apis/helm.cattle.io/v1", "HelmChartConfig", "helmchartconfigs"),
+    ("/apis/helm.toolkit.fluxcd.io/v2", "HelmRelease", "helmreleases"),
     ("/apis/rbac.authorization.k8s.io/v1", "ClusterRole", "clusterroles"),
     ("/apis/apiextensions.k8s.io/v1", "CustomResourceDefinition", "customresourcedefinitions"),
 ];

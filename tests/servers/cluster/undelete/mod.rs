@@ -1,8 +1,10 @@
 //! `undelete` with real servers, backups and a bucket. The tests write the objects into the
 //! datastore as JSON, and [`api_server`] takes the place of Kubernetes. The tests in this file
-//! have only backups, and those in [`records`] delete the objects.
+//! have only backups. Those in [`records`] delete the objects, and those in [`controllers`] add the
+//! objects of Helm and of add-ons.
 
 mod api_server;
+mod controllers;
 mod records;
 
 use std::fs;
@@ -54,13 +56,13 @@ fn store_shop(machine: &Machine) {
     store(machine, "pods", &pod);
 }
 
-/// Returns a server with a backup of the shop, and an API server that has nothing of it.
-fn after_deletion() -> (Machine, ApiServer) {
+/// Returns a server, an API server that has nothing of the shop, and the name of a backup with it.
+fn after_deletion() -> (Machine, ApiServer, String) {
     let machine = Machine::configured("pi-1", ON_DEMAND).started();
     store_shop(&machine);
-    save(&machine, &[]);
+    let backup = save(&machine, &[]);
     let api = ApiServer::start(&machine);
-    (machine, api)
+    (machine, api, backup)
 }
 
 fn undelete(machine: &Machine, arguments: &[&str]) -> (i32, String) {
@@ -91,8 +93,8 @@ fn run_printed(machine: &Machine, command: &str) -> (i32, String) {
 
 #[test]
 fn command_finishes_the_job_after_an_interruption_at_any_write() {
-    let (machine, api) = after_deletion();
-    assert_exits(&machine, &["shop", "--yes"], 0, &[]);
+    let (machine, api, backup) = after_deletion();
+    assert_exits(&machine, &["shop", "--from", &backup, "--yes"], 0, &[]);
     let complete = std::mem::take(&mut *api.state());
     let created: Vec<_> =
         complete.writes.iter().filter_map(|it| it.strip_prefix("POST ")).collect();
@@ -104,9 +106,9 @@ fn command_finishes_the_job_after_an_interruption_at_any_write() {
 
     for writes in 1..=complete.writes.len() {
         *api.state() = ApiState { fails_after: Some(writes), ..ApiState::default() };
-        assert_exits(&machine, &["shop", "--yes"], 1, &[]);
+        assert_exits(&machine, &["shop", "--from", &backup, "--yes"], 1, &[]);
         api.state().fails_after = None;
-        assert_exits(&machine, &["shop", "--yes"], 0, &[]);
+        assert_exits(&machine, &["shop", "--from", &backup, "--yes"], 0, &[]);
 
         let state = api.state();
         assert_eq!(state.objects, complete.objects, "after {writes} writes");
@@ -116,13 +118,13 @@ fn command_finishes_the_job_after_an_interruption_at_any_write() {
 
 #[test]
 fn command_is_announced_to_rollouts_while_it_creates_objects() {
-    let (machine, api) = after_deletion();
+    let (machine, api, backup) = after_deletion();
     let announced = || machine.ctl(&["get", "--prefix", "/k3s-server/running-commands/"]);
     let gate = std::sync::Arc::clone(&api.state().write_gate);
 
     std::thread::scope(|scope| {
         let _delayed = gate.blocking_lock();
-        scope.spawn(|| assert_exits(&machine, &["shop", "--yes"], 0, &[]));
+        scope.spawn(|| assert_exits(&machine, &["shop", "--from", &backup, "--yes"], 0, &[]));
         until("the command is announced", || announced().contains("undelete"));
     });
 
@@ -131,7 +133,7 @@ fn command_is_announced_to_rollouts_while_it_creates_objects() {
 
 #[test]
 fn existing_objects_stay_as_they_are_and_a_different_one_is_named() {
-    let (machine, api) = after_deletion();
+    let (machine, api, backup) = after_deletion();
     let mut secret = object("v1", "Secret", "db");
     secret["data"] = json!({ "password": "bmV3" });
     secret["metadata"]["uid"] = "recreated".into();
@@ -141,7 +143,7 @@ fn existing_objects_stay_as_they_are_and_a_different_one_is_named() {
         api.state().objects.insert(path, object("v1", "Secret", name));
     }
 
-    assert_exits(&machine, &["shop", "--yes"], 1, &["Secret db", "--replace"]);
+    assert_exits(&machine, &["shop", "--from", &backup, "--yes"], 1, &["Secret db", "--replace"]);
 
     let state = api.state();
     assert_eq!(state.objects[SECRET], secret);
@@ -150,36 +152,40 @@ fn existing_objects_stay_as_they_are_and_a_different_one_is_named() {
 
 #[test]
 fn refusal_is_reported_and_the_owner_of_a_refused_secret_waits_for_it() {
-    let (machine, api) = after_deletion();
+    let (machine, api, backup) = after_deletion();
     api.state().refused.insert("db".to_owned());
 
     assert_exits(
         &machine,
-        &["shop", "--yes"],
+        &["shop", "--from", &backup, "--yes"],
         1,
         &["Secret db", ApiState::REFUSAL, "Account owner"],
     );
     assert_eq!(api.state().writes, ["POST shop", "PATCH shop", "POST web", "PATCH web"]);
 
     api.state().refused.clear();
-    assert_exits(&machine, &["shop", "--yes"], 0, &[]);
+    assert_exits(&machine, &["shop", "--from", &backup, "--yes"], 0, &[]);
     assert_eq!(api.state().objects[SECRET]["metadata"]["ownerReferences"][0]["uid"], "new-owner");
 }
 
 #[test]
 fn preview_and_bad_input_change_nothing() {
-    let (machine, api) = after_deletion();
+    let (machine, api, backup) = after_deletion();
     let neighbour = Machine::configured("pi-1", ON_DEMAND).started();
     store_shop(&neighbour);
     let foreign = neighbour.db_dir().join("backups").join(save(&neighbour, &[]));
     let foreign = foreign.to_str().unwrap();
 
-    assert_exits(&machine, &["shop", "--dry-run"], 0, &["Secret: db", "Pod: worker"]);
-    assert_exits(&machine, &["shop"], 1, &["Secret: db", "--yes"]);
-    assert_exits(&machine, &["shpo", "--yes"], 1, &["shop?"]);
+    assert_exits(
+        &machine,
+        &["shop", "--from", &backup, "--dry-run"],
+        0,
+        &["Secret: db", "Pod: worker"],
+    );
+    assert_exits(&machine, &["shop", "--from", &backup], 1, &["Secret: db", "--yes"]);
     assert_exits(&machine, &["Shop/x", "--yes"], 64, &["a-z"]);
     assert_exits(&machine, &["shop", "--yes", "-l", "a b"], 64, &["KEY=VALUE"]);
-    assert_exits(&machine, &["shop", "--yes", "-l", "app=none"], 1, &["--dry-run"]);
+    assert_exits(&machine, &["shop", "--from", &backup, "--yes", "-l", "app=none"], 1, &[&backup]);
     assert_exits(&machine, &["shop", "--yes", "--from", "none"], 1, &["etcd-snapshot ls"]);
     assert_exits(&machine, &["shop", "--yes", "--from", foreign], 1, &[foreign, "--token="]);
     let token = format!("--token={}", neighbour.token().trim());
@@ -192,24 +198,35 @@ fn preview_and_bad_input_change_nothing() {
 
     assert_exits(&machine, &["shop", "--yes", "--deletion", "7"], 1, &["--dry-run"]);
     assert_exits(&machine, &["shop", "--yes", "--forget", "--replace"], 64, &["--forget"]);
+    assert_exits(&machine, &["shop", "--yes", "--delete-copies"], 64, &["--forget"]);
     assert_exits(&machine, &["--yes", "--forget"], 64, &["NAMESPACE"]);
 
     let terminating =
         json!({ "metadata": { "name": "shop", "deletionTimestamp": "2027-01-01T00:00:00Z" } });
     api.state().objects.insert("/api/v1/namespaces/shop".to_owned(), terminating);
-    assert_exits(&machine, &["shop", "--yes"], 1, &["kubectl wait --for=delete namespace/shop"]);
+    assert_exits(
+        &machine,
+        &["shop", "--from", &backup, "--yes"],
+        1,
+        &["kubectl wait --for=delete namespace/shop"],
+    );
 
     assert_eq!(api.state().writes, [""; 0]);
 }
 
 #[test]
 fn object_of_an_undefined_kind_is_named_and_one_of_an_old_version_comes_back_with_the_rest() {
-    let (machine, api) = after_deletion();
+    let (machine, api, _) = after_deletion();
     store(&machine, "gone.invalid/widgets", &object("gone.invalid/v1", "Widget", "one"));
     store(&machine, "lab.invalid/accounts", &object("lab.invalid/v1beta1", "Account", "old"));
-    save(&machine, &["--name", "widget"]);
+    let backup = save(&machine, &["--name", "widget"]);
 
-    assert_exits(&machine, &["shop", "--yes"], 1, &["Widget one", "CustomResourceDefinition"]);
+    assert_exits(
+        &machine,
+        &["shop", "--from", &backup, "--yes"],
+        1,
+        &["Widget one", "CustomResourceDefinition"],
+    );
 
     let state = api.state();
     assert!(state.objects.contains_key(SECRET));
@@ -219,25 +236,30 @@ fn object_of_an_undefined_kind_is_named_and_one_of_an_old_version_comes_back_wit
 
 #[test]
 fn custom_resource_waits_for_the_webhook_of_its_own_app() {
-    let (machine, api) = after_deletion();
+    let (machine, api, backup) = after_deletion();
     api.state().webhook = Some("web".to_owned());
 
-    assert_exits(&machine, &["shop", "--yes"], 0, &[]);
+    assert_exits(&machine, &["shop", "--from", &backup, "--yes"], 0, &[]);
 
     assert_eq!(api.state().objects[SECRET]["metadata"]["ownerReferences"][0]["uid"], "new-owner");
 }
 
 #[test]
 fn workload_that_cannot_create_its_pods_fails_with_the_reason() {
-    let (machine, _api) = after_deletion();
+    let (machine, _api, _) = after_deletion();
     let mut web = object("apps/v1", "Deployment", "web");
     web["spec"] = json!({ "replicas": 1 });
     web["status"] =
         json!({ "conditions": [{ "type": "ReplicaFailure", "message": "no-such-class" }] });
     store(&machine, "deployments", &web);
-    save(&machine, &["--name", "failing"]);
+    let backup = save(&machine, &["--name", "failing"]);
 
-    assert_exits(&machine, &["shop", "--yes"], 1, &["Deployment web", "no-such-class"]);
+    assert_exits(
+        &machine,
+        &["shop", "--from", &backup, "--yes"],
+        1,
+        &["Deployment web", "no-such-class"],
+    );
 }
 
 #[test]
@@ -252,7 +274,7 @@ fn edited_object_is_named_and_the_printed_commands_bring_its_earlier_content_bac
     settings["data"]["mode"] = "wrong".into();
     api.state().objects.insert(path.to_owned(), settings);
 
-    let (status, output) = undelete(&machine, &["shop", "--yes"]);
+    let (status, output) = undelete(&machine, &["shop", "--from", &backup, "--yes"]);
 
     assert_eq!(status, 1, "{output}");
     let [delete, again] = &printed_commands(&output)[..] else { panic!("{output}") };
@@ -264,7 +286,7 @@ fn edited_object_is_named_and_the_printed_commands_bring_its_earlier_content_bac
 }
 
 #[test]
-fn newest_backup_with_the_app_is_found_on_another_server_and_older_ones_in_the_bucket() {
+fn backups_of_another_server_and_of_the_bucket_are_offered_and_read_only_when_named() {
     let storage = Storage::new();
     let cluster = Cluster::of(2, &format!("{ON_DEMAND}{}", storage.lines()));
     let [here, there] = &cluster.machines[..] else { unreachable!() };
@@ -274,26 +296,23 @@ fn newest_backup_with_the_app_is_found_on_another_server_and_older_ones_in_the_b
     fs::remove_file(here.db_dir().join("backups").join(&in_bucket)).unwrap();
     here.ctl(&["del", "/registry/configmaps/shop/early"]);
     let on_other_server = save(there, &["--name", "second", "--s3=false"]);
-    store(here, "configmaps", &object("v1", "ConfigMap", "generated"));
-    for resource in ["deployments", "secrets", "pods", "lab.invalid/accounts"] {
-        here.ctl(&["del", "--prefix", &format!("/registry/{resource}/")]);
-    }
     assert_exits(here, &["shop", "--forget", "--yes"], 0, &[]);
-    let without_app = save(here, &["--name", "third"]);
     let api = ApiServer::start(here);
 
     let (status, output) = undelete(here, &["shop", "--yes"]);
 
-    assert_eq!(status, 0, "{output}");
-    assert!(output.lines().next().unwrap().contains(&on_other_server), "{output}");
-    assert!(!output.contains(&without_app), "{output}");
+    assert_eq!((status, api.state().writes.len()), (1, 0), "{output}");
+    let commands = printed_commands(&output);
+    for backup in [&on_other_server, &in_bucket] {
+        let command = format!("k3s-server undelete shop --from {backup} --dry-run");
+        assert!(commands.contains(&command), "{output}");
+        let (status, preview) = run_printed(here, &command);
+        assert!(status == 0 && preview.contains("Secret: db"), "{preview}");
+    }
+
+    assert_exits(here, &["shop", "--yes", "--from", &on_other_server], 0, &[]);
     assert!(api.state().objects.contains_key(SECRET));
-
-    // The same command again must not go on to what was deleted before that backup.
     api.state().writes.clear();
-    assert_exits(here, &["shop", "--yes"], 0, &[&on_other_server]);
-    assert_eq!(api.state().writes, [""; 0]);
-
     assert_exits(here, &["shop", "--yes", "--from", &in_bucket], 0, &[]);
     assert_eq!(api.state().writes, ["POST early", "PATCH early"]);
 }
@@ -310,27 +329,32 @@ fn server_that_is_off_is_not_taken_for_one_without_backups() {
     let here = &cluster.machines[leader];
     let _api = ApiServer::start(here);
 
-    let (status, output) = undelete(here, &["shop", "--yes"]);
-
-    assert!(status == 1 && !output.contains("--restart"), "{output}");
-    assert_mentions(&output, &[&cluster.machines[off].name, "`k3s-server status`"]);
+    assert_exits(here, &["shop", "--yes"], 1, &[&cluster.machines[off].name, &empty]);
     assert_exits(here, &["shop", "--yes", "--from", &empty], 1, &[&empty, "--from"]);
 }
 
 #[test]
 fn damaged_backup_is_named_and_never_taken_for_one_without_the_app() {
-    let (machine, api) = after_deletion();
-    let newest = save(&machine, &["--name", "newest"]);
-    let path = machine.db_dir().join("backups").join(&newest);
+    let (machine, api, backup) = after_deletion();
+    let path = machine.db_dir().join("backups").join(&backup);
     let mut bytes = fs::read(&path).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
     fs::write(&path, bytes).unwrap();
 
-    assert_exits(&machine, &["shop", "--yes", "--from", &newest], 1, &[&newest]);
+    assert_exits(&machine, &["shop", "--yes", "--from", &backup], 1, &[&backup, "another backup"]);
     assert_eq!(api.state().writes, [""; 0]);
-    assert_exits(&machine, &["wiki", "--yes"], 1, &[&newest]);
-    assert_exits(&machine, &["shop", "--yes"], 0, &[&newest]);
+}
+
+#[test]
+fn mistyped_namespace_gets_the_names_that_have_records_and_no_backup() {
+    let (machine, _api, backup) = after_deletion();
+    machine.ctl(&["del", "/registry/secrets/shop/db"]);
+
+    let (status, output) = undelete(&machine, &["shpo", "--yes"]);
+
+    assert!(status == 1 && output.contains("shop?") && !output.contains(&backup), "{output}");
+    assert_exits(&machine, &["wiki", "--yes"], 1, &["shop", &backup]);
 }
 
 /// The namespace has more than the command keeps in memory, and the command may write no file. It
@@ -338,7 +362,7 @@ fn damaged_backup_is_named_and_never_taken_for_one_without_the_app() {
 #[test]
 fn large_namespace_is_read_again_without_scratch_space() {
     const COUNT: usize = 10;
-    let (machine, api) = after_deletion();
+    let (machine, api, _) = after_deletion();
     let content = |number: usize| number.to_string().repeat(500_000) + &"x".repeat(400_000);
     for number in 0..COUNT {
         let mut large = object("v1", "ConfigMap", &format!("large-{number}"));
@@ -346,10 +370,10 @@ fn large_namespace_is_read_again_without_scratch_space() {
         large["data"] = json!({ "content": content(number) });
         store(&machine, "configmaps", &large);
     }
-    save(&machine, &["--name", "large"]);
+    let backup = save(&machine, &["--name", "large"]);
 
-    for source in ["Backup", "Deletion"] {
-        let command = machine.program(&["undelete", "shop", "--yes"]);
+    for (source, options) in [("Backup", &["--from", &backup][..]), ("Deletion", &[])] {
+        let command = machine.program(&[&["undelete", "shop", "--yes"], options].concat());
         let output = CommandResult::of(&mut behind(&["prlimit", "--fsize=0"], &command)).done();
 
         assert!(output.starts_with(source), "{output}");

@@ -19,7 +19,7 @@ use crate::support::machine::{Machine, until};
 use crate::support::seed;
 
 const NEW_PASSWORD: &str = "bmV3";
-const RELEASE: &str = "sh.helm.release.v1.shop.v1";
+pub(super) const RELEASE: &str = "sh.helm.release.v1.shop.v1";
 
 /// The value of `data.release` for `{"name":"shop","version":1,"info":{"status":"uninstalling"}}`.
 const UNINSTALLING: &str = "SDRzSUFBQUFBQUFDQTZ0V3lrdk1UVld5VWlyT3lDOVEwbEVxU3kwcXpzelBVN0l5\
@@ -29,9 +29,9 @@ const DEFINITION: &str =
     "/apis/apiextensions.k8s.io/v1/customresourcedefinitions/accounts.lab.invalid";
 
 /// An object with its key in the datastore.
-type Stored = (String, Json);
+pub(super) type Stored = (String, Json);
 
-fn stored(resource: &str, object: Json) -> Stored {
+pub(super) fn stored(resource: &str, object: Json) -> Stored {
     let metadata = &object["metadata"];
     let path = match metadata["namespace"].as_str() {
         Some(namespace) => format!("{namespace}/{}", metadata["name"].as_str().unwrap()),
@@ -40,18 +40,18 @@ fn stored(resource: &str, object: Json) -> Stored {
     (format!("/registry/{resource}/{path}"), object)
 }
 
-fn of_release(mut object: Json) -> Json {
+pub(super) fn of_release(mut object: Json) -> Json {
     object["metadata"]["annotations"] =
         json!({ helm::RELEASE_NAME: "shop", helm::RELEASE_NAMESPACE: "shop" });
     object
 }
 
-fn without_namespace(mut object: Json) -> Json {
+pub(super) fn without_namespace(mut object: Json) -> Json {
     object["metadata"].as_object_mut().unwrap().remove("namespace");
     object
 }
 
-fn secret(name: &str, password: &str) -> Json {
+pub(super) fn secret(name: &str, password: &str) -> Json {
     let mut secret = object("v1", "Secret", name);
     secret["data"] = json!({ "password": password });
     secret
@@ -61,13 +61,13 @@ fn pod_spec(secret: &str) -> Json {
     json!({ "containers": [{ "envFrom": [{ "secretRef": { "name": secret } }] }] })
 }
 
-fn deployment(name: &str, secret: &str) -> Json {
+pub(super) fn deployment(name: &str, secret: &str) -> Json {
     let mut deployment = object("apps/v1", "Deployment", name);
     deployment["spec"] = json!({ "template": { "spec": pod_spec(secret) } });
     deployment
 }
 
-fn release_secret(status: &str) -> Json {
+pub(super) fn release_secret(status: &str) -> Json {
     let mut secret = object("v1", "Secret", RELEASE);
     secret["metadata"]["labels"] = json!({ "status": status, "version": "1" });
     secret["data"] = json!({ "release": UNINSTALLING });
@@ -75,7 +75,7 @@ fn release_secret(status: &str) -> Json {
 }
 
 /// Returns the objects of a release as `helm uninstall` finds them, in the order of their deletion.
-fn chart(password: &str) -> Vec<Stored> {
+pub(super) fn chart(password: &str) -> Vec<Stored> {
     let role = object("rbac.authorization.k8s.io/v1", "ClusterRole", "reader");
     vec![
         stored("deployments", of_release(deployment("web", "db"))),
@@ -85,29 +85,29 @@ fn chart(password: &str) -> Vec<Stored> {
     ]
 }
 
-fn create(machine: &Machine, objects: &[Stored]) {
+pub(super) fn create(machine: &Machine, objects: &[Stored]) {
     objects.iter().for_each(|(key, object)| machine.put(key, &object.to_string()));
 }
 
-fn create_and_delete(machine: &Machine, objects: &[Stored]) {
+pub(super) fn create_and_delete(machine: &Machine, objects: &[Stored]) {
     create(machine, objects);
     for (key, _) in objects {
         machine.kv().delete(key).unwrap();
     }
 }
 
-fn started() -> (Machine, ApiServer) {
+pub(super) fn started() -> (Machine, ApiServer) {
     let machine = Machine::configured("pi-1", ON_DEMAND).started();
     let api = ApiServer::start(&machine);
     (machine, api)
 }
 
-fn created(api: &ApiServer) -> Vec<String> {
+pub(super) fn created(api: &ApiServer) -> Vec<String> {
     let writes = std::mem::take(&mut api.state().writes);
     writes.iter().filter_map(|write| write.strip_prefix("POST ")).map(str::to_owned).collect()
 }
 
-fn release_in(api: &ApiServer, name: &str) -> Json {
+pub(super) fn release_in(api: &ApiServer, name: &str) -> Json {
     let secret = &api.state().objects[&format!("/api/v1/namespaces/shop/secrets/{name}")];
     assert_eq!(secret["metadata"]["labels"]["status"], "deployed");
     helm::decode(&Manifest::of_json(secret).unwrap()).unwrap()
@@ -311,6 +311,7 @@ fn custom_resource_comes_back_after_its_definition_and_never_exists_without_its_
         "group": "lab.invalid", "subresources": { "status": {} }, "versions": [{ "name": "v1", "storage": true }],
     });
     let mut restore = object("lab.invalid/v1", "Account", "once");
+    restore["metadata"]["generation"] = 3.into();
     restore["status"] = json!({ "phase": "Finished", "observedGeneration": 1 });
     let objects = [
         stored("lab.invalid/accounts", restore),
@@ -326,6 +327,7 @@ fn custom_resource_comes_back_after_its_definition_and_never_exists_without_its_
     let in_datastore: Json = serde_json::from_str(&machine.value(&objects[0].0)).unwrap();
     assert_eq!(in_datastore["status"], json!({ "phase": "Finished" }));
     assert_eq!(in_datastore["metadata"]["uid"], "new-once");
+    assert_eq!(in_datastore["metadata"]["generation"], 3);
 }
 
 #[test]

@@ -1,0 +1,151 @@
+//! Keeps K3s' Helm controller and Flux from acting on an app that comes back, and words how the
+//! owner hands it back to them. Every function is pure.
+//!
+//! Both controllers upgrade the release of a new object at once. That upgrade may take a newer
+//! chart, and it undoes or conflicts with every change by hand. After a failed upgrade, K3s
+//! uninstalls the app with its claims.
+
+use k3s_server_base::fix_steps::{self, quoted};
+use k3s_server_base::wrap::hanging;
+use k3s_server_k3s::objects::json::text;
+use k3s_server_k3s::objects::manifest::Manifest;
+use serde_json::{Value as Json, json};
+
+/// The annotation with which K3s' Helm controller ignores a HelmChart, whatever its value.
+const UNMANAGED: &str = "helmcharts.helm.cattle.io/unmanaged";
+
+/// The finalizer that the controller adds to a HelmChart, and never removes from one that it
+/// ignores.
+const FINALIZER: &str = "wrangler.cattle.io/on-helm-chart-remove";
+
+/// A kind of object from which a controller installs and upgrades a Helm release.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Installer {
+    K3sChart,
+    FluxRelease,
+}
+
+impl Installer {
+    pub(super) fn of(group_and_kind: (&str, &str)) -> Option<Self> {
+        match group_and_kind {
+            ("helm.cattle.io", "HelmChart") => Some(Self::K3sChart),
+            ("helm.toolkit.fluxcd.io", "HelmRelease") => Some(Self::FluxRelease),
+            _ => None,
+        }
+    }
+
+    pub(super) fn is_paused(self, object: &Json) -> bool {
+        match self {
+            Self::K3sChart => object["metadata"]["annotations"][UNMANAGED].is_string(),
+            Self::FluxRelease => object["spec"]["suspend"] == true,
+        }
+    }
+}
+
+/// Returns a HelmChart or a HelmRelease in the form that its controller ignores. Returns `None` for
+/// any other object.
+pub(super) fn paused(manifest: &Manifest) -> Option<Manifest> {
+    let installer = Installer::of(manifest.object_type.group_and_kind())?;
+    let mut object = manifest.json();
+
+    match installer {
+        Installer::K3sChart => {
+            let mut annotations = manifest.metadata.annotations.clone();
+            annotations.entry(UNMANAGED.to_owned()).or_insert_with(|| "true".to_owned());
+
+            let metadata = object.get_mut("metadata")?.as_object_mut()?;
+            metadata.insert("annotations".to_owned(), json!(annotations));
+            if let Some(Json::Array(finalizers)) = metadata.get_mut("finalizers") {
+                finalizers.retain(|finalizer| finalizer != FINALIZER);
+            }
+        }
+        Installer::FluxRelease => {
+            object.get_mut("spec")?.as_object_mut()?.insert("suspend".to_owned(), true.into());
+        }
+    }
+    Manifest::of_json(&object)
+}
+
+/// A paused object in the cluster.
+pub(super) struct PausedObject {
+    pub(super) installer: Installer,
+    pub(super) object: Json,
+    /// Whether a HelmChartConfig exists for it, whose `failurePolicy` overrides its own.
+    pub(super) has_config: bool,
+}
+
+impl PausedObject {
+    /// Returns the paragraph that says how the owner hands the object back, and what that does.
+    /// `undeleted` is the namespace that the command has brought back.
+    pub(super) fn explain(&self, undeleted: &str) -> String {
+        let mut steps = Vec::new();
+        let target = text(&self.object["spec"]["targetNamespace"]);
+        if !target.is_empty() && target != undeleted {
+            steps.push(format!(
+                "if its app was deleted too, bring that back, or it is installed anew: \
+                 `k3s-server undelete {}`",
+                quoted(&target)
+            ));
+        }
+        steps.push(
+            "put every change by hand, such as that of `kubectl set image`, into its values".into(),
+        );
+
+        let (controller, kind) = match self.installer {
+            Installer::K3sChart => {
+                steps.extend(self.steps_for_k3s());
+                ("K3s", "HelmChart")
+            }
+            Installer::FluxRelease => {
+                let patch = json!({ "spec": { "suspend": null } });
+                let command = self.patching("helmreleases.helm.toolkit.fluxcd.io", &patch);
+                steps.push(format!("let Flux upgrade the release: `{command}`"));
+                ("Flux", "HelmRelease")
+            }
+        };
+
+        let summary = format!(
+            "The {kind} {}/{} is paused: {controller} ignores its changes, and its deletion leaves \
+             the app installed. To hand it back to {controller}:",
+            self.metadata("namespace"),
+            self.metadata("name"),
+        );
+        let steps = fix_steps::wrapped("  ", &fix_steps::numbered(steps));
+        format!("{}\n{steps}", hanging("", &summary))
+    }
+
+    fn steps_for_k3s(&self) -> Vec<String> {
+        let mut steps = Vec::new();
+        let spec = &self.object["spec"];
+        if text(&spec["version"]).is_empty() && text(&spec["chartContent"]).is_empty() {
+            steps.push("set its `version`, unless you want the newest chart".to_owned());
+        }
+
+        let mut patch = json!({ "spec": { "failurePolicy": "abort" } });
+        if self.has_config {
+            let command = self.patching("helmchartconfigs.helm.cattle.io", &patch);
+            steps.push(format!("keep its HelmChartConfig from allowing a reinstall: `{command}`"));
+        }
+
+        patch["metadata"] = json!({ "annotations": { UNMANAGED: null } });
+        steps.push(format!(
+            "let K3s upgrade the release. With this `failurePolicy`, a failed upgrade waits for \
+             `helm rollback`; by default, K3s would reinstall the app without its data: `{}`",
+            self.patching("helmcharts.helm.cattle.io", &patch)
+        ));
+        steps
+    }
+
+    fn patching(&self, resource: &str, patch: &Json) -> String {
+        format!(
+            "kubectl patch {resource} {} --namespace {} --type merge --patch {}",
+            quoted(&self.metadata("name")),
+            quoted(&self.metadata("namespace")),
+            quoted(&patch.to_string())
+        )
+    }
+
+    fn metadata(&self, field: &str) -> String {
+        text(&self.object["metadata"][field])
+    }
+}

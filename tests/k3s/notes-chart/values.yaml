@@ -1,0 +1,3 @@
+greeting: hello
+image: lab.invalid/app:1
+node: pi-2

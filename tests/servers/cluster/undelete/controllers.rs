@@ -1,0 +1,199 @@
+//! `undelete` beside the objects of K3s' Helm controller, Flux, Helm and Kubernetes' own
+//! controllers. The event `helm-chart-deleted` has K3s' real controller.
+
+use serde_json::{Value as Json, json};
+
+use super::api_server::{ApiServer, ApiState};
+use super::records::{
+    RELEASE, Stored, chart, create, create_and_delete, created, deployment, release_in,
+    release_secret, secret, started, stored, without_namespace,
+};
+use super::{PASSWORD, assert_exits, object, printed_commands, run_printed, undelete};
+use crate::support::machine::Machine;
+
+const UNMANAGED: &str = "helmcharts.helm.cattle.io/unmanaged";
+const CHART: &str = "/apis/helm.cattle.io/v1/namespaces/kube-system/helmcharts/shop";
+
+fn in_kube_system(resource: &str, mut object: Json) -> Stored {
+    object["metadata"]["namespace"] = "kube-system".into();
+    stored(resource, object)
+}
+
+/// Returns the HelmChart of the shop, with the Secret that its controller has made.
+fn helm_chart() -> Vec<Stored> {
+    let mut chart = object("helm.cattle.io/v1", "HelmChart", "shop");
+    chart["metadata"]["finalizers"] = json!(["wrangler.cattle.io/on-helm-chart-remove", "a.b/own"]);
+    chart["spec"] = json!({ "chart": "shop", "targetNamespace": "shop" });
+    let mut values = secret("chart-values-shop", PASSWORD);
+    values["metadata"]["annotations"] =
+        json!({ "objectset.rio.cattle.io/owner-gvk": "helm.cattle.io/v1, Kind=HelmChart" });
+    vec![in_kube_system("helm.cattle.io/helmcharts", chart), in_kube_system("secrets", values)]
+}
+
+/// Returns the resource and the patch of each `kubectl patch` in an output.
+fn printed_patches(output: &str) -> Vec<(String, Json)> {
+    let commands = output.split('`').filter_map(|text| text.strip_prefix("kubectl patch "));
+    let parse = |command: &str| {
+        let resource = command.split(['.', ' ']).next().unwrap().to_owned();
+        (resource, serde_json::from_str(command.split('\'').nth(1).unwrap()).unwrap())
+    };
+    commands.map(parse).collect()
+}
+
+fn listing(machine: &Machine) -> String {
+    let (status, output) = undelete(machine, &[]);
+    assert_eq!(status, 0, "{output}");
+    output
+}
+
+fn serve(api: &ApiServer, path: &str, object: Json) {
+    api.state().objects.insert(path.to_owned(), object);
+}
+
+#[test]
+fn helm_chart_comes_back_paused_and_the_command_that_hands_it_back_forbids_a_reinstall() {
+    let (machine, api) = started();
+    let config = object("helm.cattle.io/v1", "HelmChartConfig", "shop");
+    let config = vec![in_kube_system("helm.cattle.io/helmchartconfigs", config)];
+    create_and_delete(&machine, &[chart(PASSWORD), helm_chart(), config].concat());
+
+    // The second run stands for one after an interruption just before the end.
+    for _ in 0..2 {
+        let (status, output) = undelete(&machine, &["shop", "--yes"]);
+
+        assert!(status == 0 && output.contains("`version`"), "{output}");
+        let abort = json!({ "spec": { "failurePolicy": "abort" } });
+        let mut resume = abort.clone();
+        resume["metadata"] = json!({ "annotations": { UNMANAGED: null } });
+        let expected = [("helmchartconfigs".to_owned(), abort), ("helmcharts".to_owned(), resume)];
+        assert_eq!(printed_patches(&output), expected);
+    }
+    let mut live = api.state().objects[CHART].clone();
+    assert_eq!(live["metadata"]["annotations"], json!({ UNMANAGED: "true" }));
+    assert_eq!(live["metadata"]["finalizers"], json!(["a.b/own"]));
+
+    live["metadata"]["annotations"] = json!({});
+    live["spec"]["failurePolicy"] = "abort".into();
+    serve(&api, CHART, live);
+    let (status, output) = undelete(&machine, &["shop", "--yes"]);
+    assert!(status == 0 && !output.contains("kubectl"), "{output}");
+}
+
+#[test]
+fn helm_release_of_flux_comes_back_suspended() {
+    let (machine, api) = started();
+    let mut release = object("helm.toolkit.fluxcd.io/v2", "HelmRelease", "shop");
+    release["spec"] = json!({ "interval": "5m" });
+    let release = vec![stored("helm.toolkit.fluxcd.io/helmreleases", release)];
+    create_and_delete(&machine, &[chart(PASSWORD), release].concat());
+
+    let (status, output) = undelete(&machine, &["shop", "--yes"]);
+
+    assert_eq!(status, 0, "{output}");
+    let path = "/apis/helm.toolkit.fluxcd.io/v2/namespaces/shop/helmreleases/shop";
+    assert_eq!(api.state().objects[path]["spec"], json!({ "interval": "5m", "suspend": true }));
+    let resume = json!({ "spec": { "suspend": null } });
+    assert_eq!(printed_patches(&output), [("helmreleases".to_owned(), resume)]);
+}
+
+#[test]
+fn helm_chart_comes_back_only_with_its_app() {
+    let (machine, api) = started();
+    create(&machine, &helm_chart()[..1]);
+    let intended = [in_kube_system("deployments", deployment("metrics", "none"))];
+    // The second deletion of a name begins a new deletion, which the chart then joins.
+    let values = [in_kube_system("secrets", secret("chart-values-shop", PASSWORD))];
+    create_and_delete(&machine, &[&intended[..], &values].concat());
+    create_and_delete(&machine, &[chart(PASSWORD), values.to_vec()].concat());
+    create_and_delete(&machine, &helm_chart());
+
+    let listed = listing(&machine);
+    assert!(listed.contains("deployments/metrics") && !listed.contains("helmcharts"), "{listed}");
+    let (status, output) = undelete(&machine, &["kube-system", "--yes"]);
+    assert_eq!((status, api.state().writes.len()), (1, 0), "{output}");
+
+    assert_eq!(run_printed(&machine, &printed_commands(&output)[0]).0, 0);
+    assert_eq!(created(&api), ["reader", "db", RELEASE, "web", "shop"]);
+    assert_exits(&machine, &["kube-system", "--yes"], 1, &["undelete shop"]);
+    assert_eq!(created(&api), [""; 0]);
+}
+
+#[test]
+fn secret_that_was_deleted_beside_a_helm_chart_is_listed_and_comes_back_without_it() {
+    let (machine, api) = started();
+    let own = vec![in_kube_system("secrets", secret("registry", PASSWORD))];
+    create_and_delete(&machine, &[chart(PASSWORD), helm_chart(), own].concat());
+
+    assert!(listing(&machine).contains("undelete kube-system"));
+    assert_exits(&machine, &["kube-system", "--yes"], 0, &["HelmChart: shop"]);
+    assert_eq!(created(&api), ["registry"]);
+}
+
+#[test]
+fn interrupted_upgrade_comes_back_deployed_after_a_superseded_revision() {
+    let (machine, api) = started();
+    let mut pending = release_secret("pending-upgrade");
+    pending["metadata"]["name"] = "sh.helm.release.v1.shop.v2".into();
+    let mut objects = chart(PASSWORD);
+    objects[3] = stored("secrets", pending);
+    objects.push(stored("secrets", release_secret("deployed")));
+    create_and_delete(&machine, &objects);
+
+    assert_exits(&machine, &["shop", "--yes"], 0, &[]);
+
+    assert_eq!(release_in(&api, "sh.helm.release.v1.shop.v2")["info"]["status"], "deployed");
+    let first = &api.state().objects[&format!("/api/v1/namespaces/shop/secrets/{RELEASE}")];
+    assert_eq!(first["metadata"]["labels"]["status"], "superseded");
+}
+
+#[test]
+fn claim_that_a_running_pod_keeps_is_named_instead_of_an_earlier_deletion() {
+    let (machine, api) = started();
+    create_and_delete(&machine, &chart(PASSWORD));
+
+    let mut claim = object("v1", "PersistentVolumeClaim", "notes");
+    claim["metadata"]["deletionTimestamp"] = "2027-01-01T00:00:00Z".into();
+    claim["spec"] = json!({ "volumeName": "pv-notes" });
+    serve(&api, "/api/v1/namespaces/shop/persistentvolumeclaims/notes", claim);
+    let mut volume = without_namespace(object("v1", "PersistentVolume", "pv-notes"));
+    volume["metadata"]["annotations"] = json!({ "pv.kubernetes.io/provisioned-by": "a.b/c" });
+    volume["spec"] = json!({ "persistentVolumeReclaimPolicy": "Delete" });
+    serve(&api, "/api/v1/persistentvolumes/pv-notes", volume);
+    for (name, claim) in [("todo-1", "notes"), ("other-1", "other")] {
+        let mut pod = object("v1", "Pod", name);
+        pod["spec"] = json!({ "volumes": [{ "persistentVolumeClaim": { "claimName": claim } }] });
+        serve(&api, &format!("/api/v1/namespaces/shop/pods/{name}"), pod);
+    }
+
+    let (status, output) = undelete(&machine, &["shop", "--yes"]);
+
+    assert_eq!((status, api.state().writes.len()), (1, 0), "{output}");
+    let commands = printed_commands(&output);
+    assert!(commands[0].starts_with("kubectl patch pv pv-notes"), "{output}");
+    assert_eq!(commands[1], "kubectl delete pod todo-1 --namespace shop");
+
+    let listed = listing(&machine);
+    let earlier = listed.lines().find(|line| line.contains("--deletion")).unwrap();
+    assert_eq!(run_printed(&machine, earlier.trim()).0, 0);
+}
+
+#[test]
+fn listing_omits_a_deletion_once_it_is_undone_and_not_before() {
+    let (machine, api) = started();
+    let objects = chart(PASSWORD);
+    create_and_delete(&machine, &objects);
+    let listed_deletions = || listing(&machine).matches("undelete shop --deletion").count();
+
+    *api.state() = ApiState { fails_after: Some(1), ..ApiState::default() };
+    assert_exits(&machine, &["shop", "--yes"], 1, &[]);
+    assert_eq!(listed_deletions(), 1);
+
+    api.state().fails_after = None;
+    assert_exits(&machine, &["shop", "--yes"], 0, &[]);
+    // The stand-in does not write to the datastore, as the API server would.
+    create(&machine, &objects);
+    assert_eq!(listed_deletions(), 0);
+
+    create_and_delete(&machine, &objects);
+    assert_eq!(listed_deletions(), 1);
+}
