@@ -138,6 +138,13 @@ fn is_regenerated(key: &RegistryKey<'_>, manifest: &Manifest) -> bool {
     }
 }
 
+/// Returns whether an object only matters together with its owner. A Secret or a claim has data
+/// that the owner cannot make again, so it matters alone too.
+pub(super) fn only_follows_owner(key: &RegistryKey<'_>, manifest: &Manifest) -> bool {
+    let has_data = matches!(key.resource, registry::SECRETS | registry::CLAIMS);
+    !has_data && !manifest.metadata.owners.is_empty()
+}
+
 /// Returns whether a key has the name under which K3s keeps the values of a HelmChart.
 pub(super) fn is_chart_values(key: &RegistryKey<'_>) -> bool {
     key.resource == registry::SECRETS && key.name.starts_with(CHART_VALUES)

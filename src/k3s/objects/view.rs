@@ -166,9 +166,3 @@ impl RangeSource for k3s_server_store::mvcc::ReadTxn {
         }
     }
 }
-
-impl From<ReadError> for k3s_server_store::mvcc::StoreError {
-    fn from(error: ReadError) -> Self {
-        std::io::Error::other(error).into()
-    }
-}

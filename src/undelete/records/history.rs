@@ -121,7 +121,9 @@ fn deleted_object(
     let Cursor { revision, sub } = deleted.position;
     let before = view.at(revision - 1);
     let Some(last) = before.get(deleted.key.clone())? else { return Ok(None) };
-    if !is_wanted(parts, &last.value) || is_superseded_release(&view.at(revision), parts)? {
+    if !is_wanted(parts, &last.value)
+        || is_superseded_release(&view.at(revision), parts, &last.value)?
+    {
         return Ok(None);
     }
 
@@ -183,11 +185,18 @@ fn before_deletion(
 }
 
 /// Returns whether an object is a revision of a Helm release that had a later one at its deletion.
+/// The last one that has succeeded is not, because `helm rollback` needs it. An encrypted Secret
+/// does not show that.
 fn is_superseded_release(
     at_deletion: &DatastoreView<'_>,
     key: &RegistryKey<'_>,
+    value: &[u8],
 ) -> Result<bool, ReadError> {
     let Some(deleted) = kinds::release_revision(key) else { return Ok(false) };
+    if Manifest::read_bounded(value).is_some_and(|secret| helm::is_deployed(&secret.metadata)) {
+        return Ok(false);
+    }
+
     let prefix =
         registry::key(registry::SECRETS, key.namespace, &helm::secret_prefix(deleted.release));
     // A colon is the character after the digits.

@@ -109,6 +109,7 @@ impl Ledger {
         let latest = self.newest_first(namespace).next();
         let mut deletion = match latest {
             Some(latest) if self.continues(latest, object, &key, now, lookup)? => latest.clone(),
+            _ if !may_begin_deletion(object, &key) => return Ok(()),
             // A burst of deletions has taken all space, and none of them has ended yet.
             _ if self.used_bytes + SUMMARY_BYTES > self.limit => return Ok(()),
             _ => {
@@ -167,14 +168,20 @@ impl Ledger {
 
         // `status` mentions `undelete` for a volume only if its app's passwords would be lost
         // without.
+        // Otherwise the key of an earlier deletion, which was undone since, has to go.
         let mut deletion_of_volume = BTreeMap::new();
-        for deletion in self.changed().filter(|deletion| self.has_secrets(deletion)) {
-            deletion_of_volume.extend(deletion.volumes().map(|volume| (volume, deletion.id)));
+        for deletion in self.changed() {
+            let id = if self.has_secrets(deletion) { Some(deletion.id) } else { None };
+            deletion_of_volume.extend(deletion.volumes().map(|volume| (volume, id)));
         }
         for (volume, id) in deletion_of_volume {
             // A deletion with many claims would otherwise write all their keys with each object.
-            if requests.len() < VOLUME_KEYS_MAX && lookup.deletion_of(volume)? != Some(id) {
-                requests.push(format::put(format::volume_key(volume), id.to_string()));
+            if requests.len() < VOLUME_KEYS_MAX && lookup.deletion_of(volume)? != id {
+                let key = format::volume_key(volume);
+                requests.push(match id {
+                    Some(id) => format::put(key, id.to_string()),
+                    None => format::delete(key),
+                });
             }
         }
 
@@ -346,6 +353,14 @@ impl ListRoom {
         self.0 = rest;
         true
     }
+}
+
+/// Returns whether an object is recorded although no deletion is in progress. Kubernetes deletes an
+/// owner first, except in a namespace that is being deleted.
+fn may_begin_deletion(object: &DeletedObject, key: &RegistryKey<'_>) -> bool {
+    let follows_owner =
+        object.manifest.as_ref().is_some_and(|manifest| kinds::only_follows_owner(key, manifest));
+    !follows_owner || object.terminating_namespace.is_some()
 }
 
 fn is_essential(key: &RegistryKey<'_>, manifest: Option<&Manifest>) -> bool {

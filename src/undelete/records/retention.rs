@@ -11,7 +11,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use k3s_server_k3s::objects::references::{first_claim, refers_to};
-use k3s_server_store::mvcc::StoreError;
+use k3s_server_k3s::objects::view::ReadError;
 
 use super::format::Deletion;
 use super::groups::{DeletionGroup, PAUSE_MAX, ROUTINE_MIN};
@@ -41,8 +41,9 @@ impl RankedGroup {
     }
 
     fn has_expired(&self, now: Now) -> bool {
-        let has_expired =
-            |part: &Deletion| part.kept_since.is_some_and(|since| now.seconds - since > KEPT_FOR);
+        let has_expired = |part: &Deletion| {
+            part.kept_since.is_some_and(|since| now.seconds.saturating_sub(since) > KEPT_FOR)
+        };
         now.is_synchronized && self.group.parts().iter().all(has_expired)
     }
 
@@ -68,7 +69,7 @@ pub(super) fn to_erase(
     wanted_bytes: u64,
     now: Now,
     lookup: &dyn Lookup,
-) -> Result<Vec<DeletionGroup>, StoreError> {
+) -> Result<Vec<DeletionGroup>, ReadError> {
     let mut groups = rank(DeletionGroup::all(deletions), lookup)?;
     limit_protection(&mut groups, limit / 4 * 3);
 
@@ -88,7 +89,7 @@ pub(super) fn to_erase(
     Ok(erased)
 }
 
-fn rank(groups: Vec<DeletionGroup>, lookup: &dyn Lookup) -> Result<Vec<RankedGroup>, StoreError> {
+fn rank(groups: Vec<DeletionGroup>, lookup: &dyn Lookup) -> Result<Vec<RankedGroup>, ReadError> {
     let mut claims_with_data = BTreeSet::new();
     for part in groups.iter().flat_map(DeletionGroup::parts) {
         for (claim, volume) in &part.claims {
@@ -116,7 +117,7 @@ fn rank(groups: Vec<DeletionGroup>, lookup: &dyn Lookup) -> Result<Vec<RankedGro
 }
 
 /// Returns whether a group has volumes with data, and all of those are short-lived.
-fn is_short_lived(group: &DeletionGroup, lookup: &dyn Lookup) -> Result<bool, StoreError> {
+fn is_short_lived(group: &DeletionGroup, lookup: &dyn Lookup) -> Result<bool, ReadError> {
     let mut has_short_lived = false;
     for volume in group.parts().iter().flat_map(Deletion::volumes) {
         if lookup.is_short_lived(volume)? {
@@ -133,7 +134,7 @@ fn has_data(
     group: &DeletionGroup,
     claims_with_data: &BTreeSet<(String, String)>,
     lookup: &dyn Lookup,
-) -> Result<bool, StoreError> {
+) -> Result<bool, ReadError> {
     let mut own_claims = group.parts().iter().flat_map(|part| part.claims.clone());
     if own_claims.any(|claim| claims_with_data.contains(&claim)) {
         return Ok(true);

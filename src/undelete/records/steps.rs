@@ -304,8 +304,7 @@ impl Recorder {
         now: Now,
     ) -> Result<Option<TxnRequest>, ReadError> {
         let deletions = index.deletions.clone();
-        let groups = retention::to_erase(deletions, self.limit, wanted_bytes, now, view)
-            .map_err(|error| ReadError::Failed(error.to_string()))?;
+        let groups = retention::to_erase(deletions, self.limit, wanted_bytes, now, view)?;
 
         let mut transaction = TxnRequest::default();
         for group in &groups {

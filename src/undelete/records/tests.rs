@@ -1,5 +1,6 @@
 //! Tests of the recorder's decisions on a real store, with a simulated clock.
 
+mod add_ons;
 mod limits;
 
 use std::collections::BTreeSet;

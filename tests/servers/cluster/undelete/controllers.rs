@@ -135,8 +135,8 @@ fn interrupted_upgrade_comes_back_deployed_after_a_superseded_revision() {
     let mut pending = release_secret("pending-upgrade");
     pending["metadata"]["name"] = "sh.helm.release.v1.shop.v2".into();
     let mut objects = chart(PASSWORD);
-    objects[3] = stored("secrets", pending);
-    objects.push(stored("secrets", release_secret("deployed")));
+    objects[3] = stored("secrets", release_secret("deployed"));
+    objects.push(stored("secrets", pending));
     create_and_delete(&machine, &objects);
 
     assert_exits(&machine, &["shop", "--yes"], 0, &[]);
