@@ -6,6 +6,7 @@ this script writes Kubernetes' objects, renews the leases, and starts the units.
 It needs root, and for the backups restic, bubblewrap and a fifth of the file system of /var/tmp free.
 """
 import argparse
+import contextlib
 import json
 import os
 import random
@@ -138,11 +139,22 @@ class Board:
         path.write_text(text)
         path.chmod(mode)
 
+    def processes(self):
+        """Returns the name of each running unit by its process id, and the feature process of a daemon."""
+        processes = dict(self.units)
+        for pid in self.units:
+            for children in Path(f"/proc/{pid}/task").glob("*/children"):
+                with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+                    for child in children.read_text().split():
+                        if Path(f"/proc/{child}/cmdline").read_bytes() == b"k3s-server-features\0":
+                            processes[int(child)] = "features"
+        return processes
+
     def processor_seconds(self):
         """Returns the processor time of each unit, including its earlier runs and its child processes."""
         with self.accounting:
             seconds = self.ended_seconds.copy()
-            for pid, unit in self.units.items():
+            for pid, unit in self.processes().items():
                 clock_of_process = ~pid << 3 | 2  # as clock_getcpuclockid(3) returns it
                 # These are `cutime` and `cstime` of proc_pid_stat(5).
                 ticks_of_children = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[13:15]
@@ -152,7 +164,7 @@ class Board:
     def anonymous_mib(self):
         """Returns the memory of all running units. A process that has just ended has none."""
         with self.accounting:
-            texts = [Path(f"/proc/{pid}/status").read_text() for pid in self.units]
+            texts = [Path(f"/proc/{pid}/status").read_text() for pid in self.processes()]
         return sum(number_after("RssAnon:", text) for text in texts if "RssAnon:" in text) / 1024
 
     def usage(self):
