@@ -76,10 +76,11 @@ impl TaskStatus {
         let now = self.clock.now();
 
         let fault = match &state.failing {
+            // A task that hangs after a failure must not hide behind its last error.
+            _ if state.due.is_some_and(|due| due <= now) => Some(TaskFault::Stuck),
             Some((since, why)) if *since + self.timeout <= now => {
                 Some(TaskFault::Failing(why.clone()))
             }
-            _ if state.due.is_some_and(|due| due <= now) => Some(TaskFault::Stuck),
             _ => None,
         };
         let own = fault.map(|fault| TaskFailure { name: self.name.to_owned(), fault });

@@ -39,6 +39,7 @@ mod support;
 mod system {
     pub mod fake;
     pub mod host;
+    pub mod huge_deletion;
     pub mod lab;
     pub mod layout;
 }

@@ -8,6 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 mod circles;
+mod features;
 mod links;
 mod project_files;
 mod sentences;

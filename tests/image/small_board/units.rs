@@ -8,7 +8,7 @@ const TO_CGROUP: &str = "cd /sys/fs/cgroup$(systemctl show --value -p ControlGro
 pub fn limits_are_in_the_kernel(lab: &mut Lab) {
     for (line, expected) in [
         ("cat memory.max memory.swap.max cpu.weight pids.max", "402653184\n0\n500\n256"),
-        ("cat /proc/$(cat cgroup.procs)/oom_score_adj", "-900"),
+        ("cat /proc/$(systemctl show --value -p MainPID k3s-server)/oom_score_adj", "-900"),
         ("grep -o '\\[.*\\]' /sys/block/sda/queue/scheduler", "[mq-deadline]"),
         ("k3s-server status --details | grep -c 'USB card reader'", "1"),
         ("systemd-inhibit --list | grep -c k3s-server", "1"),

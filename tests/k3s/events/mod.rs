@@ -38,7 +38,9 @@ mod volume_pauses;
 mod volumes;
 mod windows;
 
+use crate::home::SERVERS;
 use crate::scene::Scene;
+use crate::system::huge_deletion;
 
 pub struct Event {
     pub name: &'static str,
@@ -319,6 +321,9 @@ pub const EVENTS: &[Event] = &[
         "a server's card is stolen; all keys are replaced",
         stolen_card::stolen_card,
     ),
+    ours("huge-deletion", "a Deployment that names 25,000 Secrets is deleted", |scene| {
+        huge_deletion::run(&scene.lab.hosts[..SERVERS.len()]);
+    }),
     // This event is the last, because its Secrets stay in the history until a compaction.
     ours("large-lists", "all API servers start with 420 MB of Secrets", large_lists::large_lists),
 ];

@@ -27,6 +27,7 @@ mod credentials;
 mod faults;
 mod file_systems;
 mod forming;
+mod huge_deletion;
 mod importing;
 mod k3s;
 mod k3s_elsewhere;

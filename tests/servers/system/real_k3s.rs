@@ -1,9 +1,6 @@
 //! Tests with a real K3s, named by `K3S=/path/to/k3s`. K3s runs without kubelets, which these hosts
 //! cannot support.
 
-#[path = "huge_deletion.rs"]
-mod huge_deletion;
-
 use k3s_server::config::keys;
 use k3s_server::k3s::BoardRole;
 use k3s_server::k3s::service::known_flags::KnownFlags;
@@ -177,5 +174,5 @@ fn three_hosts_run_a_real_k3s_through_a_crash_of_the_leader_and_a_new_token() {
 #[ignore = "needs a real K3s: K3S=/path/to/k3s"]
 fn real_k3s_deletes_a_huge_deployment_while_a_client_writes_and_an_app_comes_back() {
     let lab = cluster(3, |_| ());
-    huge_deletion::run(&lab.hosts);
+    super::huge_deletion::run(&lab.hosts);
 }
