@@ -10,7 +10,9 @@ use crate::cli::failure::CommandFailure;
 use crate::cli::options::OutputFormat;
 use crate::cli::{columns, table};
 use k3s_server_appliance::conditions::formatting::{one_line, size, span, to_the_minute};
-use k3s_server_appliance::conditions::{CardCopies, VolumeCopy, VolumeOverview, VolumeReport};
+use k3s_server_appliance::conditions::{
+    CardCopies, ConditionGroup, VolumeCopy, VolumeOverview, VolumeReport,
+};
 use k3s_server_base::fix_steps;
 use k3s_server_base::wrap::hanging;
 use k3s_server_volumes::choice::{self, Choice, LiveDirectory};
@@ -86,7 +88,8 @@ pub(super) fn volumes(
     for remark in remarks(state, &report) {
         writeln!(out, "{}", hanging("", &remark))?;
     }
-    for condition in &report.conditions {
+    for group in ConditionGroup::all(&report.conditions) {
+        let condition = group.summary();
         let lead = format!("{}: ", condition.severity.word().to_uppercase());
         writeln!(out, "{}", hanging(&lead, &condition.sentence))?;
         writeln!(out, "{}", fix_steps::wrapped("  fix: ", &condition.remedy))?;
@@ -178,9 +181,13 @@ fn rows_of(name: &str, volume: &VolumeOverview, now: i64) -> Vec<[String; 6]> {
 
 /// Formats a past time with one letter for its unit, as `kubectl` does.
 fn ago(then: i64, now: i64) -> String {
-    let age = span(now.saturating_sub(then).try_into().unwrap_or(0));
-    let (number, unit) = age.split_once(' ').unwrap_or_default();
-    format!("{number}{unit:.1} ago")
+    let seconds = now.saturating_sub(then).max(0);
+    match seconds {
+        ..120 => format!("{seconds}s ago"),
+        120..7_200 => format!("{}m ago", seconds / 60),
+        7_200..172_800 => format!("{}h ago", seconds / 3_600),
+        _ => format!("{}d ago", seconds / 86_400),
+    }
 }
 
 /// Returns the place of a copy without the path of a disk, which the line on the policy has.

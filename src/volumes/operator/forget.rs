@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use super::requests::{ClusterAccess, Operator, SURVEY_TIMEOUT};
 use crate::activity::BusyBoard;
 use crate::failure::{Result, VolumeFailure};
-use crate::old_copies::{self, OldCopy};
+use crate::old_copies::{self, OldCopy, OldData};
 use crate::restore::command;
 use crate::state::VolumeClusterState;
 use crate::{choice, survey, trial};
@@ -112,6 +112,8 @@ impl<A: ClusterAccess> Operator<A> {
                 "; the claim was created again, and does NOT have this data"
             } else if copy.is_last_of_deleted_claim(&state) {
                 "; the claim was deleted, and `undelete` NEEDS this to bring its data back"
+            } else if matches!(&copy.data, OldData::Directory(it) if it.changes.is_some()) {
+                "; it may have changes that NO copy has"
             } else {
                 ""
             };

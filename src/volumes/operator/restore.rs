@@ -430,26 +430,28 @@ fn unbound(state: &VolumeClusterState, command: &RestoreCommand) -> Option<Volum
     Some(failure.with_fix("start its app, and repeat the command").of(claim))
 }
 
-/// Returns a line for each claim of a running board whose namespace has gone back to a copy,
-/// because it was moved off a dead board. `state` is from before the move. A database and the files
-/// that it refers to usually have separate pods, so only the namespace shows that they belong
-/// together.
+/// Returns a line for each namespace that has gone back to copies only in part, by a move off a
+/// dead board. `state` is from before the move. A database and the files that it refers to usually
+/// have separate pods, so only the namespace shows that they belong together.
 fn newer_claims(state: &VolumeClusterState, moved: &BTreeSet<String>) -> Vec<String> {
-    let (current, on_dead_boards): (Vec<_>, Vec<_>) =
-        state.bound_volumes().partition(|volume| state.is_up(&volume.node));
+    let mut set_back = BTreeMap::<&str, Vec<&str>>::new();
+    let mut running = BTreeMap::<&str, Vec<&str>>::new();
+    for volume in state.bound_volumes() {
+        if state.is_up(&volume.node) {
+            running.entry(volume.namespace()).or_default().push(&volume.claim);
+        } else if moved.contains(&volume.name) {
+            set_back.entry(volume.namespace()).or_default().push(&volume.claim);
+        }
+    }
 
     let mut lines = Vec::new();
-    for volume in current {
-        let neighbours = on_dead_boards.iter().filter(|it| it.namespace() == volume.namespace());
-        let older: Vec<_> =
-            neighbours.filter(|it| moved.contains(&it.name)).map(|it| &*it.claim).collect();
-        if !older.is_empty() {
-            lines.push(format!(
-                "{}: has lost nothing, so its data may be NEWER than that of {}",
-                volume.claim,
-                older.join(", ")
-            ));
-        }
+    for (namespace, older) in set_back {
+        let Some(newer) = running.get(namespace) else { continue };
+        lines.push(format!(
+            "The data of {} may be NEWER than that of {}, which comes from a copy.",
+            newer.join(", "),
+            older.join(", ")
+        ));
     }
     lines
 }

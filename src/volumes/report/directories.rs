@@ -1,6 +1,8 @@
 //! Finds the volumes that do not have the newest data of their claims. A fix names a restore only
 //! if that can be planned, and otherwise repeats the alternatives with which it would stop.
 
+use std::collections::BTreeMap;
+
 use super::problem::Problem;
 use crate::choice::{self, Candidate};
 use crate::failure::{Result, VolumeFailure};
@@ -11,17 +13,21 @@ use crate::restore::plan::RestoreProgress;
 use crate::restore::selection::is_established;
 use crate::state::{Volume, VolumeClusterState};
 use crate::{apps, changes, old_copies, survey};
-use k3s_server_appliance::conditions::formatting::{one_line, to_the_minute};
+use k3s_server_appliance::conditions::formatting::{size, to_the_minute};
 use k3s_server_appliance::conditions::{Kind, Severity};
 use k3s_server_base::fix_steps;
 
 /// The time for which a new volume that is reserved for a claim may lack its directory.
 const PREPARATION_SECONDS: u64 = 10 * 60;
 
+/// The most claims that the fix of a namespace names.
+const CLAIMS_MAX: usize = 8;
+
 /// Returns at most one problem for each volume whose records are current.
 pub(super) fn problems(state: &VolumeClusterState) -> Vec<Problem> {
     let included = state.bound_volumes().filter(|volume| volume.exclusion.is_none());
     let mut all: Vec<_> = included.filter_map(|volume| problem_of(state, volume)).collect();
+    share_fixes_of_recreated_claims(state, &mut all);
 
     // After a new card or a fire, one command repairs all volumes.
     let lost: Vec<_> = all.iter_mut().filter(|problem| problem.is_wrong_directory()).collect();
@@ -310,60 +316,90 @@ fn left_behind(
     Some(Problem::of(state, volume, Kind::VolumeDirectoryLeftBehind, &cause, fix).since(other.time))
 }
 
-/// Returns the notice on a claim that was created again, and has not got its earlier data. The
-/// claims of one namespace share a notice, whichever boards they are on.
+/// Returns the notice on a claim that was created again, and has not got its earlier data.
 fn recreated(state: &VolumeClusterState, volume: &Volume) -> Option<Problem> {
     // The commands of the fix need the last copy.
     if state.other_volumes(volume).into_iter().any(|name| state.awaits_last_copy(name)) {
         return None;
     }
     let earlier = choice::predecessors(state, volume);
-    let time = to_the_minute(earlier.first()?.time);
+    let largest = earlier.first()?;
 
-    let cause = match earlier.len() {
-        1 => format!("was created again without its earlier data from {time}"),
-        count => format!("was created again without the data of its {count} earlier volumes"),
-    };
-    let fix = match undeletion_fix(state, volume, &earlier) {
-        Some(fix) => fix,
-        None => earlier_data_fix(state, volume, &earlier)?,
-    };
-
-    let mut problem = Problem::of(state, volume, Kind::VolumeClaimRecreated, &cause, fix);
-    problem.finding.board = None;
-    problem.finding.app = Some(one_line(volume.namespace()));
+    let amount = largest.bytes.map(|bytes| format!(" of {}", size(bytes))).unwrap_or_default();
+    let time = to_the_minute(largest.time);
+    let cause = format!("was created again without its earlier data{amount} from {time}");
+    let fix = recreated_fix(state, volume, &earlier, &volume.claim)?;
+    let problem = Problem::of(state, volume, Kind::VolumeClaimRecreated, &cause, fix);
     Some(problem.with(Severity::Notice).since(volume.created_at))
 }
 
-fn dismissal(scope: &str) -> String {
-    format!("keep the new data, and end this notice: `k3s-server volume dismiss {scope}`")
+/// Gives the recreated claims of each namespace the fix and the start of the first one, so that
+/// their conditions on several boards are shown as one notice.
+fn share_fixes_of_recreated_claims(state: &VolumeClusterState, problems: &mut [Problem]) {
+    let mut namespaces = BTreeMap::<&str, Vec<(&Volume, &mut Problem)>>::new();
+    for problem in problems {
+        let volume = problem.volume.as_ref().and_then(|name| state.volumes.get(name));
+        if let Some(volume) = volume
+            && problem.finding.kind == Kind::VolumeClaimRecreated
+        {
+            namespaces.entry(volume.namespace()).or_default().push((volume, problem));
+        }
+    }
+
+    for members in namespaces.into_values().filter(|members| members.len() > 1) {
+        let first = members[0].0;
+        let named = members.iter().take(CLAIMS_MAX).map(|(volume, _)| volume.claim.as_str());
+        let mut claims = named.collect::<Vec<_>>().join(", ");
+        if members.len() > CLAIMS_MAX {
+            claims += &format!(" and {} more", members.len() - CLAIMS_MAX);
+        }
+
+        let earlier = choice::predecessors(state, first);
+        let Some(fix) = recreated_fix(state, first, &earlier, &claims) else { continue };
+        for (_, problem) in members {
+            problem.finding.remedy.clone_from(&fix);
+            problem.since = Some(first.created_at);
+        }
+    }
 }
 
-/// Returns the fix that brings earlier data back together with its Secrets, if those are recorded.
-/// The password of a new installation would not open that data.
-fn undeletion_fix(
+fn claim_dismissal(volume: &Volume) -> String {
+    format!("keep the new data, and end this notice: `k3s-server volume dismiss {}`", volume.claim)
+}
+
+/// Returns the step that ends the notices of a volume's namespace, which are about `claims`.
+fn namespace_dismissal(volume: &Volume, claims: &str) -> String {
+    format!(
+        "keep the new data of {claims}, and end this notice: `k3s-server volume dismiss \
+         --namespace {}`",
+        volume.namespace()
+    )
+}
+
+/// Returns the fix for a recreated claim. It offers only the largest earlier data, so that it does
+/// not grow with each installation. `claims` names all recreated claims of the namespace.
+fn recreated_fix(
     state: &VolumeClusterState,
     volume: &Volume,
     earlier: &[Candidate],
+    claims: &str,
 ) -> Option<String> {
-    let command = earlier.iter().find_map(|data| undelete_command(state, &data.volume))?;
-    let namespace = fix_steps::quoted(volume.namespace());
-    let undeletion = if earlier.len() > 1 {
-        format!("see the earlier installations: `k3s-server undelete {namespace} --dry-run`")
-    } else {
-        format!("bring back the earlier data with its Secrets: `{command}`")
+    let Some(command) = undelete_command(state, &earlier.first()?.volume) else {
+        return earlier_data_fix(state, volume, earlier, claims);
     };
 
-    // An app that was installed several times was most likely deleted on purpose.
-    let of_namespace = dismissal(&format!("--namespace {namespace}"));
-    let (first, second) = if is_established(state, volume) {
-        (dismissal(&volume.claim), undeletion)
-    } else if earlier.len() > 1 {
-        (of_namespace, undeletion)
+    // The password of a new installation would not open the earlier data.
+    let mut undeletion = format!("bring back the earlier data with its Secrets: `{command}`");
+    if earlier.len() > 1 {
+        undeletion += ", whose preview lists the other deletions";
+    }
+
+    let steps = if is_established(state, volume) {
+        [claim_dismissal(volume), format!("or {undeletion}")]
     } else {
-        (undeletion, of_namespace)
+        [undeletion, format!("or {}", namespace_dismissal(volume, claims))]
     };
-    Some(fix_steps::numbered([first, format!("or {second}")]))
+    Some(fix_steps::numbered(steps))
 }
 
 /// Returns the fix that gives a recreated claim its earlier data without any Secrets.
@@ -371,6 +407,7 @@ fn earlier_data_fix(
     state: &VolumeClusterState,
     volume: &Volume,
     earlier: &[Candidate],
+    claims: &str,
 ) -> Option<String> {
     let scope = format!("--namespace {}", volume.namespace());
     let command = &RestoreCommand {
@@ -380,23 +417,22 @@ fn earlier_data_fix(
     };
     let restore = VolumeRestore { state, volume, command };
 
-    // Only the largest data is offered, so that the notice does not grow with each installation.
     let largest = Vec::from_iter(earlier.iter().find(|data| data.obstacle.is_none()).cloned());
     let mut fix = if is_established(state, volume) {
-        restore.offer(String::new(), Some(dismissal(&volume.claim)), &largest).fix?
+        restore.offer(String::new(), Some(claim_dismissal(volume)), &largest).fix?
     } else if works(state, command) {
         let fix = format!(
             "if the app has its earlier passwords, bring back the earlier data: `k3s-server \
              volume restore {scope} --restart`"
         );
-        with_step(&fix, &format!("or {}", dismissal(&scope)))
+        with_step(&fix, &format!("or {}", namespace_dismissal(volume, claims)))
     } else {
         let refusal = try_command(state, volume, command).err().and_then(|failure| failure.fix);
         let fix = match refusal {
             Some(fix) if earlier.len() == 1 || largest.is_empty() => fix,
             Some(_) | None => restore.offer(String::new(), None, &largest).fix?,
         };
-        with_step(&fix, &format!("or {}", dismissal(&volume.claim)))
+        with_step(&fix, &format!("or {}", claim_dismissal(volume)))
     };
 
     if earlier.len() > 1 {

@@ -72,12 +72,11 @@ impl Problem {
     }
 }
 
-/// Returns one condition for each kind, board and app, because these identify a condition.
+/// Returns one condition for each kind and board, because these two identify a condition.
 pub(super) fn conditions(state: &VolumeClusterState, problems: &[Problem]) -> Vec<Condition> {
     let mut grouped = BTreeMap::<_, Vec<_>>::new();
     for problem in problems {
-        let Finding { kind, board, app, .. } = &problem.finding;
-        grouped.entry((kind, board, app)).or_default().push(problem);
+        grouped.entry((problem.finding.kind, &problem.finding.board)).or_default().push(problem);
     }
     let enabled_at = state.policy.as_ref().map_or(state.now, |policy| policy.enabled_at);
     let conditions = grouped.into_values().filter_map(|all| {

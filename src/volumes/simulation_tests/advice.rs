@@ -1,8 +1,8 @@
 //! Fixed sequences in which the owner follows the printed advice, and must lose no data by it.
 
 use super::{Owner, first_command, terminal};
-use crate::report;
-use k3s_server_appliance::conditions::Kind;
+use crate::{old_copies, report};
+use k3s_server_appliance::conditions::{ConditionGroup, Kind};
 
 /// Runs a command that must succeed, and returns its output.
 fn run(owner: &mut Owner, line: &str) -> String {
@@ -45,7 +45,8 @@ fn forget_keeps_the_changes_that_a_move_left_behind_until_the_owner_gives_them_u
     for line in output.lines().filter_map(first_command) {
         run(&mut owner, line);
     }
-    run(&mut owner, "forget --all");
+    let output = run(&mut owner, "forget --all");
+    assert!(output.contains("NO copy"), "{output}");
     assert!(!has_directory_with_write(&owner, uncopied));
 }
 
@@ -67,6 +68,18 @@ fn forget_marks_only_the_copies_that_undelete_needs() {
 }
 
 #[test]
+fn copy_of_a_deleted_claim_without_a_successor_is_one_that_undelete_needs() {
+    let mut owner = Owner::new(1, None);
+    let key = owner.world.volume("shop/data").object.key.clone();
+    owner.world.delete(&key);
+
+    let state = owner.world.view();
+    let copies = old_copies::freeable(&state);
+
+    assert!(copies.iter().any(|copy| copy.is_last_of_deleted_claim(&state)), "{copies:?}");
+}
+
+#[test]
 fn move_off_a_dead_board_names_the_claims_of_that_namespace_which_are_newer() {
     let mut owner = Owner::new(1, None);
     owner.world.provision(&["shop/photos"], 2);
@@ -79,7 +92,7 @@ fn move_off_a_dead_board_names_the_claims_of_that_namespace_which_are_newer() {
 
     let newer: Vec<_> = output.lines().filter(|line| line.contains("NEWER")).collect();
     let [line] = newer[..] else { panic!("{output}") };
-    assert!(line.starts_with("  shop/photos: ") && line.contains("shop/data"), "{line}");
+    assert!(line.contains("of shop/photos may") && line.contains("shop/data"), "{line}");
 }
 
 #[test]
@@ -99,12 +112,17 @@ fn app_that_was_installed_three_times_on_two_boards_has_one_short_notice() {
 
         let conditions = report::report(state).conditions;
 
-        let [notice] = &conditions[..] else { panic!("{conditions:#?}") };
-        assert!(notice.is(Kind::VolumeClaimRecreated) && notice.sentence.ends_with("1 more)"));
-        let fix = &notice.remedy;
+        assert_eq!(conditions.len(), 2, "JSON and metrics have one for each board");
+        let groups = ConditionGroup::all(&conditions);
+        let [group] = &groups[..] else { panic!("{conditions:#?}") };
+        let fix = group.summary().remedy;
         assert_eq!(fix.lines().count(), if has_recorded_secrets { 2 } else { 3 }, "{fix}");
+
         if has_recorded_secrets {
-            run(&mut owner, first_command(fix.lines().next().unwrap()).unwrap());
+            let (undeletion, dismissal) = fix.split_once('\n').unwrap();
+            assert!(undeletion.contains("--replace`"), "{fix}");
+            assert!(dismissal.contains("shop/data") && dismissal.contains("shop/log"), "{fix}");
+            run(&mut owner, first_command(dismissal).unwrap());
             assert_eq!(owner.status(), []);
         }
     }
