@@ -45,6 +45,18 @@ pub enum K3sState {
     Ready,
 }
 
+impl K3sState {
+    /// Returns the state as one word.
+    pub const fn word(self) -> &'static str {
+        match self {
+            Self::Absent => "absent",
+            Self::Down => "down",
+            Self::Starting => "starting",
+            Self::Ready => "ready",
+        }
+    }
+}
+
 /// The report section with the health of K3s. It does not depend on the quorum or on the card.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]

@@ -52,7 +52,7 @@ pub struct Condition {
     pub id: String,
     /// The name of the affected node, or `None` if the whole cluster is affected.
     pub board: Option<String>,
-    /// The affected app as `NAMESPACE/NAME` or as its namespace, if the condition is about one.
+    /// The affected app as `NAMESPACE/NAME`, if the condition is about one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub app: Option<String>,
     /// The urgency, which may change while the condition is active.
@@ -62,7 +62,7 @@ pub struct Condition {
     /// A one-sentence description that names the node, without a full stop. Figures in it may
     /// change while the condition is active.
     pub sentence: String,
-    /// The suggested fix; empty for a state that a rollout explains.
+    /// The suggested fix.
     pub remedy: String,
     /// Whether a board's return cannot end this fault, although a lost board raises the same id.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

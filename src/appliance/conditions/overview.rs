@@ -111,6 +111,21 @@ impl HealthOverview {
         }
     }
 
+    /// Returns the conditions for display. A state that a rollout explains needs no action, so it
+    /// has no fix here. JSON and D-Bus keep every fix.
+    pub fn shown_conditions(&self) -> Vec<Condition> {
+        let mut conditions = self.conditions.clone();
+        let Some(node) = self.shared.current_node() else { return conditions };
+
+        let wall = local_time(&self.boards);
+        for condition in &mut conditions {
+            if is_expected_during_step(condition, node, wall) && !condition.is_independent {
+                condition.remedy.clear();
+            }
+        }
+        conditions
+    }
+
     /// Lists the silenced conditions with their boards, if there are any.
     pub fn silenced_summary(&self) -> Option<String> {
         let mut entries = Vec::new();
@@ -343,7 +358,6 @@ fn merged(
         if current_node.is_some_and(|node| is_expected_during_step(condition, node, wall)) {
             condition.severity = Severity::Notice;
             condition.sentence.push_str(" (expected: a rollout is working on that node)");
-            condition.remedy.clear();
         }
     }
 
@@ -414,8 +428,9 @@ mod tests {
     use super::*;
     use crate::boards::K3sHealth;
     use crate::boards::silence::UNREACHABLE;
-    use crate::conditions::examples::{board, condition};
+    use crate::conditions::examples::{WALL, board, condition, rollout};
     use crate::conditions::tracker::FindingTracker;
+    use crate::rollout::RolloutState;
 
     fn condition_lines(overview: &HealthOverview) -> Vec<String> {
         let line = |one: &Condition| format!("{} {:?} {}", one.id, one.board, one.since);
@@ -526,10 +541,7 @@ mod tests {
 
     #[test]
     fn rollout_step_downgrades_only_expected_conditions_of_its_own_node() {
-        let warning = |kind, board| Condition {
-            remedy: "check it".to_owned(),
-            ..condition(kind, Some(board), Severity::Warning, 0)
-        };
+        let warning = |kind, board| condition(kind, Some(board), Severity::Warning, 0);
         let all = vec![
             warning(Kind::ServerAway, "pi-2"),
             warning(Kind::TooHot, "pi-2"),
@@ -539,7 +551,28 @@ mod tests {
         let all = merged(all, &[], Some("pi-2"), 600);
         let quiet: Vec<_> = all.iter().filter(|one| !one.is_alarm()).map(Condition::key).collect();
         assert_eq!(quiet, [("server-away", Some("pi-2"), None)]);
-        assert!(all.iter().all(|one| one.remedy.is_empty() != one.is_alarm()), "{all:?}");
+    }
+
+    #[test]
+    fn only_a_state_that_the_rollout_causes_is_shown_without_its_fix() {
+        let mut overview = HealthOverview::of(&[board(1)]);
+        overview.shared.rollout = Some(rollout(RolloutState::Running));
+        let node = overview.shared.current_node().unwrap().to_owned();
+        let on = |kind, board: &str| Condition {
+            remedy: "check it".to_owned(),
+            ..condition(kind, Some(board), Severity::Notice, WALL)
+        };
+        overview.conditions = vec![
+            on(Kind::ServerAway, &node),
+            on(Kind::ServerAway, "another"),
+            on(Kind::TooHot, &node),
+            Condition { is_independent: true, ..on(Kind::PodsNotStarting, &node) },
+        ];
+
+        let shown = overview.shown_conditions();
+
+        let has_fix: Vec<_> = shown.iter().map(|one| !one.remedy.is_empty()).collect();
+        assert_eq!(has_fix, [false, true, true, true]);
     }
 
     #[test]

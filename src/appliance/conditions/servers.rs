@@ -13,7 +13,7 @@ use super::sections::BoardMeasurements;
 use super::tracker::Finding;
 use crate::boards::card_failure::CardFailure;
 use crate::boards::silence::UNREACHABLE;
-use crate::boards::{K3sHealth, K3sState, ReportedBoard};
+use crate::boards::{K3sHealth, ReportedBoard};
 use k3s_server_cluster::status::Outage;
 
 /// The state of one server.
@@ -84,12 +84,7 @@ impl BoardOverview {
 
     /// Returns the state of K3s on this server as one word.
     pub fn k3s_state_name(&self) -> Option<&'static str> {
-        self.k3s.map(|k3s| match k3s.state {
-            K3sState::Absent => "absent",
-            K3sState::Down => "down",
-            K3sState::Starting => "starting",
-            K3sState::Ready => "ready",
-        })
+        self.k3s.map(|k3s| k3s.state.word())
     }
 }
 

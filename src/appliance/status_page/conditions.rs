@@ -11,7 +11,7 @@ const CONDITIONS_MAX: usize = 10;
 
 /// Renders the section; nothing if there is no condition.
 pub(super) fn section(overview: &HealthOverview, wall: i64) -> Html {
-    let groups = ConditionGroup::all(&overview.conditions);
+    let groups = ConditionGroup::all(&overview.shown_conditions());
     let unshown = groups.len().saturating_sub(CONDITIONS_MAX);
     html! {
         @if !groups.is_empty() {

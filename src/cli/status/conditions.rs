@@ -28,7 +28,7 @@ pub(super) fn list_with_headline(overview: &HealthOverview) -> String {
 }
 
 fn entries(overview: &HealthOverview) -> Vec<String> {
-    let groups = ConditionGroup::all(&overview.conditions);
+    let groups = ConditionGroup::all(&overview.shown_conditions());
     groups.iter().rev().map(|group| entry(&group.summary(), overview)).collect()
 }
 

@@ -22,7 +22,7 @@ use std::time::Duration;
 use clap::Args;
 use serde_json::{Value as Json, json};
 
-use self::server::{running, server_json};
+use self::server::{broken_links, running, server_json};
 use self::summary::{Summary, labelled};
 use super::admin::AdminError;
 use super::call::CommandContext;
@@ -33,7 +33,7 @@ use crate::undelete::listing;
 use crate::undelete::records::client::DeletionIndex;
 use k3s_server_appliance::boards::{self, silence};
 use k3s_server_appliance::conditions::formatting::{size, unix};
-use k3s_server_appliance::conditions::{HealthOverview, OwnBackups, of_local_probe};
+use k3s_server_appliance::conditions::{HealthOverview, Kind, OwnBackups, of_local_probe};
 use k3s_server_appliance::rollout::{RolloutBoard, RolloutView};
 use k3s_server_base::env::{host, threads};
 use k3s_server_base::hardware::{self, BoardHardware, Card, Importance, Mount, THROTTLING_CELSIUS};
@@ -374,6 +374,12 @@ impl Page {
         }
         if self.board.missing.iter().any(|missing| missing.weight == Importance::Advised) {
             text += &labelled("advice", "`k3s-server status --details` has advice on this board");
+        }
+
+        // The condition ends with the fault, and the server remembers a link for longer.
+        let mut active = self.overview.iter().flat_map(|overview| &overview.conditions);
+        if !active.any(|condition| condition.is(Kind::LinkBroken)) {
+            text += &broken_links(status);
         }
 
         text += &missing_settings(&self.board, Importance::Needed);

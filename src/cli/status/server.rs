@@ -78,7 +78,7 @@ fn last_error(status: &ServerStatus) -> String {
 }
 
 /// Formats each broken link, followed by each distinct fix.
-fn broken_links(status: &ServerStatus) -> String {
+pub(super) fn broken_links(status: &ServerStatus) -> String {
     let mut text = String::new();
     for link in &status.broken_links {
         let when =

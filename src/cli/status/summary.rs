@@ -1,7 +1,7 @@
 //! The default output of `status` on a server that is serving: the headline, a row for each board,
 //! a line for each subject, and the conditions. A healthy cluster fits in 15 lines.
 
-use k3s_server_appliance::boards::{K3sHealth, K3sState};
+use k3s_server_appliance::boards::K3sState;
 use k3s_server_appliance::conditions::formatting::{one_line, size, span};
 use k3s_server_appliance::conditions::{BoardOverview, HealthOverview, Kind, VolumeOverview};
 use k3s_server_appliance::rollout::RolloutBoard;
@@ -16,6 +16,10 @@ use crate::undelete::records::client::DeletionIndex;
 
 /// The lines of a terminal of 24 that remain beside the command and the next prompt.
 const SCREEN_LINES: usize = 22;
+
+const ONLINE: &str = "yes";
+const OFFLINE: &str = "NO";
+const UNKNOWN: &str = "-";
 
 /// The conditions that name pods which do not run.
 const OF_PODS: [Kind; 3] = [Kind::PodsWaiting, Kind::PodsNotStarting, Kind::AppNotReturned];
@@ -154,32 +158,24 @@ fn first_name(volumes: &[LocalVolume]) -> Option<String> {
 }
 
 fn server_row(server: &BoardOverview) -> [String; 7] {
-    let role = if server.is_voter { "server" } else { "learner" };
-    row(server, role)
+    let measurements = server.measurements.as_ref();
+    let celsius = measurements.and_then(|measurements| measurements.celsius);
+    let free_bytes = measurements.and_then(|measurements| measurements.free_bytes);
+    [
+        server.name.clone(),
+        if server.is_voter { "server" } else { "joining" }.to_owned(),
+        if server.is_reachable() { ONLINE } else { OFFLINE }.to_owned(),
+        server.k3s_state_name().unwrap_or(UNKNOWN).to_owned(),
+        server.host.clone(),
+        celsius.map_or(UNKNOWN.to_owned(), |celsius| format!("{celsius} °C")),
+        free_bytes.map_or(UNKNOWN.to_owned(), size),
+    ]
 }
 
 /// Returns the row of a worker, whose report has no address and no measurements.
 fn worker_row(worker: &RolloutBoard) -> [String; 7] {
-    let state = worker.state.as_ref();
-    let board = BoardOverview {
-        name: one_line(&worker.name),
-        unreachable_for: if state.is_some() { None } else { Some(Default::default()) },
-        k3s: state.map(|state| K3sHealth { state: state.k3s, ..K3sHealth::default() }),
-        ..BoardOverview::default()
-    };
-    row(&board, "worker")
-}
-
-fn row(board: &BoardOverview, role: &str) -> [String; 7] {
-    let measurements = board.measurements.as_ref();
-    [
-        board.name.clone(),
-        role.to_owned(),
-        if board.is_reachable() { "yes" } else { "NO" }.to_owned(),
-        board.k3s_state_name().unwrap_or_default().to_owned(),
-        board.host.clone(),
-        measurements.and_then(|it| it.celsius).map(|it| format!("{it} °C")).unwrap_or_default(),
-        measurements.and_then(|it| it.free_bytes).map(size).unwrap_or_default(),
-    ]
-    .map(|cell| if cell.is_empty() { "-".to_owned() } else { cell })
+    let name = one_line(&worker.name);
+    let online = if worker.state.is_some() { ONLINE } else { OFFLINE };
+    let k3s = worker.state.as_ref().map_or(UNKNOWN, |state| state.k3s.word());
+    [name.as_str(), "worker", online, k3s, UNKNOWN, UNKNOWN, UNKNOWN].map(str::to_owned)
 }

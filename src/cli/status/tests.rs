@@ -207,6 +207,17 @@ fn a_worker_is_healthy_without_a_datastore() {
 }
 
 #[test]
+fn summary_names_a_link_that_was_broken_lately() {
+    let mut status = status();
+    status.broken_links.push(Default::default());
+    status.broken_links[0].what = "pi-2 loses large packets".to_owned();
+
+    let text = page(Err(String::new())).local_problems(&status, None);
+
+    assert!(text.contains("pi-2 loses large packets"), "{text}");
+}
+
+#[test]
 fn json_has_numbers_and_not_sentences() {
     let json = server_json(&status());
     assert_eq!(json["lag"], json!(20));

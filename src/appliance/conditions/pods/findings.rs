@@ -24,6 +24,9 @@ const WARNING_AFTER: Duration = Duration::from_mins(3);
 
 const NAMES_MAX: usize = 8;
 
+/// A board whose cable is out looks like one that is off, and its apps would run twice.
+const POWERED_OFF: &str = "make sure that it is powered off";
+
 fn list(pods: &[&WaitingPod], names_max: usize) -> PodList {
     let name = |pod: &&WaitingPod| one_line(&format!("{}/{}", pod.namespace, pod.name));
     PodList { count: pods.len(), names: pods.iter().take(names_max).map(name).collect() }
@@ -243,13 +246,15 @@ fn lost_node_steps(
     let moves: BTreeSet<_> = here.filter_map(|volume| volume.move_command.as_ref()).collect();
     let mut steps: Vec<_> = moves
         .iter()
-        .map(|it| format!("run `{it}` to go on from the last copies of its volumes"))
+        .map(|it| {
+            format!("{POWERED_OFF}, and run `{it}` to go on from the last copies of its volumes")
+        })
         .collect();
 
     if *problem == NodeProblem::DownWithPod {
         if !pods.iter().all(|pod| moves_with_its_volumes(pod, report)) {
             steps.push(format!(
-                "make sure that it is powered off, and run `kubectl taint node {node} \
+                "{POWERED_OFF}, and run `kubectl taint node {node} \
                  {OUT_OF_SERVICE}=nodeshutdown:NoExecute`; this deletes its pods, and those with a \
                  controller and no local volume start elsewhere; when the board is back, \
                  `k3s-server status` prints the command that removes the taint"

@@ -176,6 +176,7 @@ fn taint_is_advised_only_for_a_pod_that_does_not_move_with_its_volume() {
     }];
     let found = case.result_after(30);
     assert!(found.contains("the move") && !found.contains("taint"), "{found}");
+    assert!(found.contains("powered off"), "{found}");
 
     case.pod.spec.volumes.clear();
     case.pod.metadata.owners.clear();
