@@ -1,5 +1,6 @@
 //! Checks what an `undelete` has brought back, waits for the pods, and reports both.
 
+use std::collections::BTreeSet;
 use std::io::Write;
 
 use k3s_server_appliance::conditions::formatting::one_line;
@@ -44,15 +45,13 @@ pub(super) fn report(
     out: &mut dyn Write,
 ) -> Result<()> {
     let contents = &undeletion.contents;
-    let workloads: Vec<_> = deleted.iter().filter(|id| id.runs_pods()).collect();
     let mut unready = Failures::new();
     // Other failures are likely causes of pods that never become ready.
     let is_worth_waiting = failures.is_empty()
         && contents.unreadable.is_empty()
         && !undeletion.kept_differences().any(|(_, it)| it.is_replaceable());
-    if !workloads.is_empty() && is_worth_waiting {
-        print(out, &format!("Waiting up to {} s for the pods", READY_TIMEOUT.as_secs()));
-        unready = pods::wait_for_workloads(cluster, contents, &workloads)?;
+    if is_worth_waiting {
+        unready = wait_for_pods(undeletion, deleted, cluster, out)?;
     }
 
     cluster.forget_objects();
@@ -80,6 +79,29 @@ pub(super) fn report(
     shortfalls.extend(of_differences(undeletion, deleted));
     shortfalls.extend(of_losses(undeletion));
     check(&shortfalls, undeletion)
+}
+
+/// Waits for the workloads that are back. If only claims are, it waits for the pods that use them.
+fn wait_for_pods(
+    undeletion: &Undeletion,
+    deleted: &[ObjectId],
+    cluster: &mut Cluster,
+    out: &mut dyn Write,
+) -> Result<Failures> {
+    let contents = &undeletion.contents;
+    let workloads: Vec<_> = deleted.iter().filter(|id| id.runs_pods()).collect();
+    let claims = deleted.iter().filter(|id| id.is_claim());
+    let claims: BTreeSet<_> = claims.map(|id| contents.objects[id].key.clone()).collect();
+    if workloads.is_empty() && claims.is_empty() {
+        return Ok(Failures::new());
+    }
+
+    print(out, &format!("Waiting up to {} s for the pods", READY_TIMEOUT.as_secs()));
+    if workloads.is_empty() {
+        pods::wait_for_users(cluster, &claims)
+    } else {
+        pods::wait_for_workloads(cluster, contents, &workloads)
+    }
 }
 
 /// Returns the app's HelmCharts and HelmReleases that are paused, also by an earlier command.

@@ -57,6 +57,22 @@ pub(super) fn wait_for_workloads(
     Ok(failures)
 }
 
+/// Waits until the pods are ready that use the claims with these keys, and returns the failures of
+/// those that are not.
+pub(super) fn wait_for_users(cluster: &mut Cluster, claims: &BTreeSet<String>) -> Result<Failures> {
+    let mut failures = Failures::new();
+    poll(READY_TIMEOUT, || {
+        failures.clear();
+        for pod in referring_to(cluster, claims)? {
+            if !is_ready("Pod", &pod.json()) {
+                failures.insert(ObjectId::core("Pod", &pod.metadata.name), Failure::NotReady);
+            }
+        }
+        Ok(failures.is_empty())
+    })?;
+    Ok(failures)
+}
+
 fn unready_workloads(
     cluster: &mut Cluster,
     contents: &Contents,
@@ -127,7 +143,7 @@ pub(super) fn referring_to(
     let mut pods = Vec::new();
     cluster.api.each(&collection, Detail::Whole, &mut |listed| {
         // An element of a list has no type of its own.
-        let pod = json!({ "apiVersion": "v1", "kind": "Pod", "metadata": listed["metadata"], "spec": listed["spec"] });
+        let pod = json!({ "apiVersion": "v1", "kind": "Pod", "metadata": listed["metadata"], "spec": listed["spec"], "status": listed["status"] });
         pods.extend(Manifest::of_json(&pod).filter(|pod| !pod.references().is_disjoint(keys)));
     })?;
     Ok(pods)

@@ -89,7 +89,8 @@ pub(super) fn when(time: i64, now: i64) -> String {
 fn source(source: &Source, now: i64) -> Vec<String> {
     match source {
         Source::Records { group, .. } => {
-            vec![format!("Deletion {}: {}", group.id(), when(group.first().began_at, now))]
+            let time = when(group.first().began_at, now);
+            vec![format!("Deletion from {time}, number {}", group.id())]
         }
         Source::Backup(backup) => vec![
             hanging(

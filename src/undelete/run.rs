@@ -157,7 +157,7 @@ impl Run<'_, '_> {
         let to_finish = self.to_finish.clone();
         let ids: Vec<_> = to_finish.iter().filter(|id| !self.failures.contains_key(id)).collect();
         if !ids.is_empty() {
-            print(self.out, &format!("Restoring owners and field managers: {}", count(ids.len())));
+            print(self.out, &format!("Finishing: {}", count(ids.len())));
         }
         self.each_manifest(&ids, Self::finish)
     }
@@ -355,7 +355,8 @@ impl Run<'_, '_> {
     /// Gives each missing claim a reserved volume that has its data.
     fn prepare_volumes(&mut self) -> Result<()> {
         // The volumes whose directories are missing, by the node that they have to leave.
-        let mut restores = BTreeMap::<_, BTreeSet<_>>::new();
+        // Each has the name of its claim.
+        let mut restores = BTreeMap::<_, BTreeMap<_, _>>::new();
         for (claim, plan) in &self.undeletion.claims {
             let ClaimPlan::Volume { name, step, copy } = plan else { continue };
             let id = ObjectId::core("PersistentVolumeClaim", claim);
@@ -369,15 +370,15 @@ impl Run<'_, '_> {
                 continue;
             }
             if let Some(copy) = copy {
-                restores.entry(copy.unreachable_node.clone()).or_default().insert(name.clone());
+                let volumes = restores.entry(copy.unreachable_node.clone()).or_default();
+                volumes.insert(name.clone(), claim.clone());
             }
         }
 
-        for (from_node, only) in restores {
-            print(
-                self.out,
-                &format!("Restoring data: {}", Vec::from_iter(only.clone()).join(", ")),
-            );
+        for (from_node, volumes) in restores {
+            let claims = Vec::from_iter(volumes.values().map(String::as_str)).join(", ");
+            print(self.out, &format!("Restoring data: {claims}"));
+            let only = volumes.into_keys().collect();
             self.restore(&RestoreCommand { only, from_node, ..RestoreCommand::default() })?;
         }
         self.finish_volumes()

@@ -29,7 +29,7 @@ const STEPS: [&str; 6] = [
     "Restoring data",
     "Creating claims",
     "Creating workloads",
-    "Restoring owners",
+    "Finishing",
 ];
 
 fn kubectl(scene: &Scene<'_>, arguments: &str) -> String {

@@ -46,6 +46,8 @@ pub struct ApiState {
     pub objects: BTreeMap<String, Json>,
     /// The method and the object's name of each request that has changed something.
     pub writes: Vec<String>,
+    /// The number of times that the pods of a namespace were listed.
+    pub pod_lists: usize,
     /// The number of writes after which no response is valid, as after a power cut.
     pub fails_after: Option<usize>,
     /// The names of the objects that admission refuses.
@@ -179,6 +181,9 @@ async fn respond(
     let mut state = state.lock().unwrap();
     let pairs = uri.query().unwrap_or_default().split('&');
     let query: BTreeMap<_, _> = pairs.filter_map(|pair| pair.split_once('=')).collect();
+    if uri.path().ends_with("/pods") && query.get("continue").is_none_or(|it| it.is_empty()) {
+        state.pod_lists += 1;
+    }
     let (status, response) = match method {
         _ if state.has_failed() => Default::default(),
         Method::POST => state.create(uri.path(), &query, &body),

@@ -9,7 +9,7 @@ use super::records::{
     release_secret, secret, started, stored, without_namespace,
 };
 use super::{PASSWORD, assert_exits, object, printed_commands, run_printed, undelete};
-use crate::support::machine::Machine;
+use crate::support::machine::{Machine, until};
 
 const UNMANAGED: &str = "helmcharts.helm.cattle.io/unmanaged";
 const CHART: &str = "/apis/helm.cattle.io/v1/namespaces/kube-system/helmcharts/shop";
@@ -175,6 +175,29 @@ fn claim_that_a_running_pod_keeps_is_named_instead_of_an_earlier_deletion() {
     let listed = listing(&machine);
     let earlier = listed.lines().find(|line| line.contains("--deletion")).unwrap();
     assert_eq!(run_printed(&machine, earlier.trim()).0, 0);
+}
+
+#[test]
+fn claim_that_comes_back_alone_waits_for_the_pod_that_uses_it() {
+    let (machine, api) = started();
+    let claim = object("v1", "PersistentVolumeClaim", "notes");
+    create_and_delete(&machine, &[stored("persistentvolumeclaims", claim)]);
+    let path = "/api/v1/namespaces/shop/pods/todo-1";
+    let mut pod = object("v1", "Pod", "todo-1");
+    pod["spec"] = json!({ "volumes": [{ "persistentVolumeClaim": { "claimName": "notes" } }] });
+    pod["status"] = json!({ "phase": "Pending" });
+    serve(&api, path, pod.clone());
+
+    std::thread::scope(|scope| {
+        let command = scope.spawn(|| undelete(&machine, &["shop", "--yes"]));
+        until("the command has looked at the pod again", || api.state().pod_lists > 2);
+        pod["status"] =
+            json!({ "phase": "Running", "conditions": [{ "type": "Ready", "status": "True" }] });
+        serve(&api, path, pod);
+
+        let (status, output) = command.join().unwrap();
+        assert_eq!(status, 0, "{output}");
+    });
 }
 
 #[test]
