@@ -57,7 +57,8 @@ pub(super) struct UndeleteArgs {
     /// one, and restart their pods
     #[arg(long, requires = "namespace")]
     replace: bool,
-    /// Erase the records of all deletions in the namespace, including its Secrets
+    /// Erase the records of all deletions in the namespace, including its Secrets, but not the
+    /// copies of its volumes
     #[arg(long, requires = "namespace", conflicts_with_all = ["deletion", "from", "selector", "replace"])]
     forget: bool,
     /// With --forget, also delete the copies of the namespace's deleted claims, and end their

@@ -92,7 +92,7 @@ impl Sources<'_, '_> {
                 self.instead_of_charts(group, &apps, &without_app)?
             } else if group.is_app() || group.undeleted_at().is_some() {
                 self.app(group, &groups[position + 1..], &without_app)?
-            } else if group.parts().iter().any(|part| in_use.contains(&part.id)) {
+            } else if is_needed_by_workload(group, &in_use) {
                 self.first_with_loss(&[group])?
             } else {
                 without_app.push(group);
@@ -154,7 +154,7 @@ impl Sources<'_, '_> {
         if !self.request.scope.selector.selects_all() {
             return Ok(None);
         }
-        if let Some(revision) = apps.iter().map(DeletionGroup::undeleted_at).min().flatten()
+        if let Some(revision) = all_undeleted_at(apps)
             && let Some(loss) = self.loss_since(revision, later)?
         {
             return Ok(Some(loss));
@@ -231,7 +231,7 @@ impl Sources<'_, '_> {
     }
 
     /// Returns the first of these groups with an object that is missing, or with a Secret that has
-    /// other content now. They have no claims.
+    /// other content now. It compares no claims, so it needs no state of the volumes.
     fn first_with_loss(&mut self, groups: &[&DeletionGroup]) -> Result<Option<Candidate>> {
         for group in groups {
             let candidate = self.read_records(group)?;
@@ -288,6 +288,18 @@ impl Sources<'_, '_> {
     }
 }
 
+/// Returns whether an existing workload refers to an object of a group. `in_use` has the ids of the
+/// deletions with such objects.
+fn is_needed_by_workload(group: &DeletionGroup, in_use: &BTreeSet<i64>) -> bool {
+    group.parts().iter().any(|part| in_use.contains(&part.id))
+}
+
+/// Returns the revision at which the first of these apps was brought back, if all of them were.
+fn all_undeleted_at(apps: &[DeletionGroup]) -> Option<i64> {
+    let revisions: Option<Vec<_>> = apps.iter().map(DeletionGroup::undeleted_at).collect();
+    revisions?.into_iter().min()
+}
+
 fn looking_into(namespace: &str, backup: &str) -> String {
     let backup = quoted(&one_line(backup));
     format!("or look into a backup: `k3s-server undelete {namespace} --from {backup} --dry-run`")
@@ -302,7 +314,11 @@ fn only_charts(group: &DeletionGroup, apps: &[DeletionGroup]) -> UndeleteError {
         one_line(group.namespace()),
         Vec::from_iter(namespaces).join(" and ")
     );
-    let step = |app| format!("bring the app back with its HelmChart: `{}`", selecting_command(app));
+    let action = match all_undeleted_at(apps) {
+        Some(_) => "check the app, for which `undelete` has run already",
+        None => "bring the app back with its HelmChart",
+    };
+    let step = |app| format!("{action}: `{}`", selecting_command(app));
     let mut steps = Vec::from_iter(apps.iter().map(step));
     steps.push("or choose another deletion from the list of `k3s-server undelete`".to_owned());
     UndeleteError::new(text).fix(fix_steps::numbered(steps))

@@ -286,8 +286,9 @@ impl Contents {
         }
 
         let fits = self.kept_bytes + manifest.body().len() + METADATA_BYTES <= KEPT_BYTES_MAX;
+        let is_release = id.is_secret() && helm::ReleaseRevision::of_secret(&id.name).is_some();
         let is_planned_with =
-            id.is_claim() || (id.is_secret() && helm::needs_repair(&manifest.metadata));
+            id.is_claim() || (is_release && helm::needs_repair(&manifest.metadata));
         if is_planned_with || (fits && object.omission.is_none()) {
             object.manifest = Some(Box::new(manifest));
         }

@@ -22,6 +22,8 @@ pub(super) struct DeletedCopies {
 impl DeletedCopies {
     pub(super) fn of(state: &VolumeClusterState, namespace: &str) -> Self {
         let in_use = volumes_in_use(state);
+        let earlier = state.bound_volumes().flat_map(|it| choice::predecessors(state, it));
+        let missed: BTreeSet<_> = earlier.map(|data| data.volume).collect();
         let mut copies = Self::default();
 
         for name in volumes_of_deleted_claims(state, namespace) {
@@ -30,7 +32,7 @@ impl DeletedCopies {
 
             if in_use.contains(&name) || has_lost_its_volume(state, claim) {
                 copies.keep(claim, &format!("the copies of {name}, which an existing claim needs"));
-            } else if state.gets_new_copies(volume) {
+            } else if state.volumes.get(volume).is_some_and(|it| !it.is_being_deleted()) {
                 copies.keep(
                     claim,
                     &format!(
@@ -40,15 +42,16 @@ impl DeletedCopies {
                     ),
                 );
             } else {
-                old_copies::of_volume(state, &name)
-                    .into_iter()
-                    .for_each(|it| copies.add(state, it));
+                for copy in old_copies::of_volume(state, &name) {
+                    copies.add(state, copy, &missed);
+                }
             }
         }
         copies
     }
 
-    fn add(&mut self, state: &VolumeClusterState, copy: OldCopy) {
+    /// Adds a copy. `missed` are the earlier volumes whose data the recreated claims lack.
+    fn add(&mut self, state: &VolumeClusterState, copy: OldCopy, missed: &BTreeSet<String>) {
         let claim = &state.record(&copy.volume).claim;
         if copy.is_adopted {
             let reason = format!(
@@ -62,6 +65,8 @@ impl DeletedCopies {
         let mut text = copy.to_string();
         if copy.is_only_listed(state) {
             text += "; this cluster cannot read it, so its files stay";
+        } else if missed.contains(&copy.volume) {
+            text += "; the claim was created again, and does NOT have this data";
         }
         self.deletable_lines.push(line(claim, &text));
         self.deletable.push(copy);
@@ -73,6 +78,10 @@ impl DeletedCopies {
 
     pub(super) fn is_empty(&self) -> bool {
         self.deletable.is_empty() && self.kept_lines.is_empty()
+    }
+
+    pub(super) const fn keeps_any(&self) -> bool {
+        !self.kept_lines.is_empty()
     }
 
     /// Returns the sections of the preview.

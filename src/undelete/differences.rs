@@ -12,7 +12,7 @@ use super::claims;
 use super::cluster::Cluster;
 use super::contents::{Contents, ObjectId};
 use super::error::Result;
-use super::pausing::Installer;
+use super::pausing::{self, Installer};
 use super::plan::{LiveObjects, ObjectPlan, Stage, release_revision};
 
 /// The annotation of a recreated claim that names the earlier volume whose data `--replace` has
@@ -72,11 +72,7 @@ pub(super) fn candidates<'a>(
         let is_kept_current = is_same_object && stored.owners.iter().any(|it| it.is_controller);
         let is_unchanged = is_same_object && found.revision == stored.position.revision;
         // Helm's history and the definitions follow the installed version of a chart.
-        let follows_chart = release_revision(id).is_some() || Stage::of(id) == Stage::Definitions;
-        // Pausing such an object or handing it back changes it, and the fix for a difference would
-        // delete it, which uninstalls the app.
-        let is_new_installer = !is_same_object && Installer::of(id.group_and_kind()).is_some();
-        let is_exempt = follows_chart || is_new_installer;
+        let is_exempt = release_revision(id).is_some() || Stage::of(id) == Stage::Definitions;
 
         if stored.omission.is_none() && !is_kept_current && !is_unchanged && !is_exempt {
             candidates.push(id);
@@ -111,6 +107,8 @@ pub(super) fn compare(
         labeling(&target, stored, &live)
     } else if id.is_default_account() {
         patching(&target, stored, &live)
+    } else if let Some(installer) = Installer::of(id.group_and_kind()) {
+        deleting_without_uninstall(installer, stored, &live)
     } else if is_half_replaced || !is_as_stored(stored, &live) {
         Some(deleting)
     } else {
@@ -141,6 +139,25 @@ fn missing_labels(stored: &Manifest, live: &Manifest) -> Vec<String> {
     let labels = stored.metadata.labels.iter();
     let missing = labels.filter(|(key, value)| live.metadata.labels.get(*key) != Some(value));
     missing.map(|(key, value)| quoted(&format!("{key}={value}"))).collect()
+}
+
+/// Returns the command for a HelmChart or a HelmRelease that differs. Its plain deletion would
+/// uninstall the app with its claims.
+fn deleting_without_uninstall(
+    installer: Installer,
+    stored: &Manifest,
+    live: &Manifest,
+) -> Option<String> {
+    let object = live.json();
+    let is_comparable = stored.object_type == live.object_type;
+    let has_other_spec =
+        is_comparable && pausing::owners_spec(&stored.json()) != pausing::owners_spec(&object);
+
+    if has_other_spec || !missing_labels(stored, live).is_empty() {
+        Some(installer.deleting_command(&object))
+    } else {
+        None
+    }
 }
 
 fn labeling(target: &str, stored: &Manifest, live: &Manifest) -> Option<String> {

@@ -1,10 +1,14 @@
 //! Erases the records of a namespace, and the copies of its deleted claims, for `--forget`.
 
+use std::collections::BTreeSet;
 use std::io::Write;
 
+use k3s_server_appliance::conditions::formatting::one_line;
 use k3s_server_base::proto::etcdserverpb::RequestOp;
 use k3s_server_base::wrap::hanging;
 use k3s_server_cluster::client::ClientTarget;
+use k3s_server_k3s::objects::references::first_claim;
+use k3s_server_k3s::objects::registry::RegistryKey;
 use k3s_server_volumes::operator::{Operator, ServerAccess};
 use k3s_server_volumes::restore::command::RestoreCommand;
 use k3s_server_volumes::trial;
@@ -38,6 +42,8 @@ pub struct Erasure {
     outside_keys: Vec<String>,
     /// The copies of the deleted claims, if the operator has asked for their deletion.
     copies: Option<DeletedCopies>,
+    /// The existing claims whose data may need the recorded Secrets.
+    stayed_claims: BTreeSet<String>,
 }
 
 impl Erasure {
@@ -75,7 +81,9 @@ impl Erasure {
         }
         outside_keys.sort();
         outside_keys.dedup();
-        Ok(Self { namespace: namespace.to_owned(), groups, outside_keys, copies })
+
+        let stayed_claims = stayed_claims(&mut records, &groups).await?;
+        Ok(Self { namespace: namespace.to_owned(), groups, outside_keys, copies, stayed_claims })
     }
 
     /// Returns the preview. `now` is in seconds since 1970.
@@ -87,10 +95,25 @@ impl Erasure {
 
         if let Some(copies) = &self.copies {
             sections.extend(copies.preview());
+            if copies.keeps_any() && !self.groups.is_empty() {
+                sections.push("The data that is kept may be useless without these Secrets.".into());
+            }
         } else if self.groups.iter().any(|group| group.volumes().next().is_some()) {
             let text = "The copies of the claims stay, but their data may be useless without these \
                         Secrets. --delete-copies deletes them too.";
             sections.push(hanging("", text));
+        }
+
+        if !self.stayed_claims.is_empty() {
+            let claims = Vec::from_iter(self.stayed_claims.iter().map(|name| one_line(name)));
+            let text = format!(
+                "Claims have stayed whose data may be useless without these Secrets: {}. If their \
+                 app is gone, first delete them with `kubectl delete pvc --namespace {} {}`.",
+                claims.join(", "),
+                self.namespace,
+                claims.join(" ")
+            );
+            sections.push(hanging("", &text));
         }
         sections.join("\n\n")
     }
@@ -130,6 +153,27 @@ impl Erasure {
             .extend(self.groups.iter().flat_map(DeletionGroup::parts).flat_map(Deletion::erasing));
         Records::open(datastore).await?.erase(&requests).await
     }
+}
+
+/// Returns the names of the claims that have outlasted a deletion of their workloads and Secrets,
+/// unless that was undone. Of a StatefulSet, it returns the first claim.
+async fn stayed_claims(
+    records: &mut Records,
+    groups: &[DeletionGroup],
+) -> Result<BTreeSet<String>> {
+    let mut names = BTreeSet::new();
+    for group in groups {
+        let has_secrets = group.parts().iter().any(|part| part.has_secrets);
+        if !has_secrets || group.undeleted_at().is_some() {
+            continue;
+        }
+        for key in group.needs().filter_map(|need| first_claim(need)) {
+            if records.get(key.clone()).await?.is_some_and(|it| it.create_revision < group.id()) {
+                names.extend(RegistryKey::parse(&key).map(|claim| claim.name.to_owned()));
+            }
+        }
+    }
+    Ok(names)
 }
 
 /// Returns the copies of a namespace's deleted claims, including the last ones that are being made.

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use k3s_server_k3s::objects::helm::{self, ReleaseRevision};
 use k3s_server_k3s::objects::manifest::Manifest;
+use k3s_server_k3s::objects::metadata::Owner;
 use k3s_server_k3s::objects::registry::{self, RegistryKey};
 use k3s_server_k3s::objects::schema::Pod;
 
@@ -45,7 +46,7 @@ const OF_THE_CLUSTER: [&str; 12] = [
 
 /// The resources that common add-ons make and delete for each pod or scan, often without an owner.
 /// An old one would at best be useless.
-const OF_ADD_ONS: [&str; 7] = [
+const OF_ADD_ONS: [&str; 9] = [
     "cilium.io/ciliumendpoints",
     "cilium.io/ciliumendpointslices",
     "cilium.io/ciliumidentities",
@@ -53,6 +54,8 @@ const OF_ADD_ONS: [&str; 7] = [
     "kyverno.io/updaterequests",
     "reports.kyverno.io/clusterephemeralreports",
     "reports.kyverno.io/ephemeralreports",
+    "wgpolicyk8s.io/clusterpolicyreports",
+    "wgpolicyk8s.io/policyreports",
 ];
 
 /// The reason why an object that the cluster lacks does not come back.
@@ -132,10 +135,16 @@ fn is_regenerated(key: &RegistryKey<'_>, manifest: &Manifest) -> bool {
         }
         ("", "Endpoints") if metadata.labels.contains_key(ENDPOINTS_MANAGER) => true,
         ("apiregistration.k8s.io", _) if metadata.labels.contains_key(AUTOMANAGED) => true,
-        // Many add-ons own their custom resources without marking that owner as the controller.
-        _ if key.definition().is_some() && !metadata.owners.is_empty() => true,
+        // An add-on ties its data about a pod or a workload to that, often not as a controller. An
+        // owner that is a custom resource may instead have adopted what a person wrote.
+        _ if key.definition().is_some() && metadata.owners.iter().any(is_built_in) => true,
         _ => controller.is_some() || k3s_owner.is_some_and(|kind| kind != MANIFEST_FILE),
     }
+}
+
+fn is_built_in(owner: &Owner) -> bool {
+    let (group, _) = owner.object_type.group_and_kind();
+    !group.contains('.') || group.ends_with(".k8s.io")
 }
 
 /// Returns whether an object only matters together with its owner. A Secret or a claim has data

@@ -7,9 +7,11 @@ use k3s_server_appliance::conditions::formatting::one_line;
 use k3s_server_base::fix_steps::quoted;
 use k3s_server_base::wrap::hanging;
 use k3s_server_cluster::client::ClientTarget;
+use k3s_server_k3s::objects::registry::RegistryKey;
 
 use super::deletions::apps_elsewhere;
 use super::error::Result;
+use super::kinds;
 use super::preview::{describe_group, selecting_command, when};
 use super::records::client::{DeletionIndex, Records};
 use super::records::groups::{DeletionGroup, least_repeated};
@@ -48,13 +50,21 @@ async fn is_undone(
     let mut later = index.of(group.namespace());
     later.retain(|other| other.id() > revision);
 
-    for key in group.main_keys() {
+    for key in group.main_keys().into_iter().filter(|key| shows_return(group, key)) {
         let is_deleted_again = later.iter().any(|other| other.main_keys().contains(&key));
         if !is_deleted_again && records.get(key.clone()).await?.is_none() {
             return Ok(false);
         }
     }
     Ok(true)
+}
+
+/// Returns whether the object with this key has to exist once its group is back. Release 0.12.0 has
+/// also recorded the custom resources of add-ons, which never return.
+fn shows_return(group: &DeletionGroup, key: &str) -> bool {
+    let Some(key) = RegistryKey::parse(key) else { return false };
+    let has_pods = group.parts().iter().any(|part| part.has_pods);
+    kinds::omission_by_key(&key).is_none() && !(has_pods && key.definition().is_some())
 }
 
 /// Words the listing of these groups, of which the latest comes first.

@@ -12,7 +12,7 @@
 //! | which data each claim gets | `claims` | `cluster`, [`search`] |
 //! | which existing objects differ | | `differences` |
 //! | the preview | `undeletion`, [`preview`] | |
-//! | creating and replacing the objects | `edits`, `pausing`, `failures` | [`run`], `custom`, `replace` |
+//! | creating and replacing the objects | `edits`, `pausing`, `failures` | [`run`], `charts`, `custom`, `replace` |
 //! | the result | | `outcome`, `pods` |
 //! | the command without a namespace, and `--forget` | `copies` | [`listing`], [`forget`] |
 //!
@@ -31,6 +31,7 @@
 //!   That content goes nowhere except to the API server and the datastore.
 
 pub mod backups;
+mod charts;
 mod choice;
 mod claims;
 mod cluster;

@@ -5,9 +5,9 @@ use std::io::Write;
 
 use k3s_server_appliance::conditions::formatting::one_line;
 use k3s_server_base::fix_steps;
-use k3s_server_k3s::objects::metadata::ObjectType;
 use k3s_server_k3s::service::api_client::Detail;
 
+use super::charts;
 use super::claims::ClaimPlan;
 use super::cluster::Cluster;
 use super::contents::ObjectId;
@@ -104,21 +104,30 @@ fn wait_for_pods(
     }
 }
 
-/// Returns the app's HelmCharts and HelmReleases that are paused, also by an earlier command.
+/// Returns the paused HelmCharts and HelmReleases that are among the app's objects, or take values
+/// from them. An earlier command or the owner may have paused them.
 fn paused_objects(undeletion: &Undeletion, cluster: &mut Cluster) -> Result<Vec<PausedObject>> {
     let Undeletion { plan, contents, .. } = undeletion;
+    let ids: Vec<_> = plan.work().chain(&plan.existing).collect();
+
+    let mut objects = charts::taking_values_from(cluster, contents, &ids)?;
+    for &id in &ids {
+        if Installer::of(id.group_and_kind()).is_some()
+            && let Some(object) =
+                cluster.get(&contents.objects[id].object_type, id, Detail::Whole)?
+        {
+            objects.insert(id.clone(), object);
+        }
+    }
+
     let mut paused = Vec::new();
-
-    for id in plan.work().chain(&plan.existing) {
+    for (id, object) in objects {
         let Some(installer) = Installer::of(id.group_and_kind()) else { continue };
-        let object_type = &contents.objects[id].object_type;
-        let found = cluster.get(object_type, id, Detail::Whole)?;
-        let Some(object) = found.filter(|object| installer.is_paused(object)) else { continue };
-
-        let config_type = ObjectType::new(&object_type.api_version, "HelmChartConfig");
-        let has_config =
-            installer == Installer::K3sChart && cluster.find(&config_type, id)?.is_some();
-        paused.push(PausedObject { installer, object, has_config });
+        if installer.is_paused(&object) {
+            let has_config = installer == Installer::K3sChart
+                && cluster.find(&charts::config_type(), &id)?.is_some();
+            paused.push(PausedObject { installer, object, has_config });
+        }
     }
     Ok(paused)
 }

@@ -7,7 +7,7 @@
 
 use k3s_server_base::fix_steps::{self, quoted};
 use k3s_server_base::wrap::hanging;
-use k3s_server_k3s::objects::json::text;
+use k3s_server_k3s::objects::json::{items, text};
 use k3s_server_k3s::objects::manifest::Manifest;
 use serde_json::{Value as Json, json};
 
@@ -40,10 +40,59 @@ impl Installer {
             Self::FluxRelease => object["spec"]["suspend"] == true,
         }
     }
+
+    /// Returns the command that pauses an existing object.
+    pub(super) fn pausing_command(self, object: &Json) -> String {
+        let patch = match self {
+            Self::K3sChart => {
+                let mut finalizers = items(&object["metadata"]["finalizers"]).to_vec();
+                finalizers.retain(|finalizer| finalizer != FINALIZER);
+                let annotations = json!({ UNMANAGED: "true" });
+                json!({ "metadata": { "annotations": annotations, "finalizers": finalizers } })
+            }
+            Self::FluxRelease => json!({ "spec": { "suspend": true } }),
+        };
+        patching(self.resource(), object, &patch)
+    }
+
+    /// Returns the command that deletes an existing object, and leaves its app installed.
+    pub(super) fn deleting_command(self, object: &Json) -> String {
+        let pausing = self.pausing_command(object);
+        format!("{pausing} && kubectl delete {}", target(self.resource(), object))
+    }
+
+    /// Returns the resource with its group, because Flux has `helmcharts` too.
+    const fn resource(self) -> &'static str {
+        match self {
+            Self::K3sChart => "helmcharts.helm.cattle.io",
+            Self::FluxRelease => "helmreleases.helm.toolkit.fluxcd.io",
+        }
+    }
+}
+
+/// Returns the `spec` of a HelmChart or a HelmRelease, without the fields that pausing it and
+/// handing it back change.
+pub(super) fn owners_spec(object: &Json) -> Json {
+    let mut spec = object["spec"].as_object().cloned().unwrap_or_default();
+    spec.remove("failurePolicy");
+    spec.remove("suspend");
+    spec.into()
+}
+
+/// Returns the arguments of `kubectl` that name an object.
+fn target(resource: &str, object: &Json) -> String {
+    let name = quoted(&text(&object["metadata"]["name"]));
+    let namespace = quoted(&text(&object["metadata"]["namespace"]));
+    format!("{resource} {name} --namespace {namespace}")
+}
+
+fn patching(resource: &str, object: &Json, patch: &Json) -> String {
+    let patch = quoted(&patch.to_string());
+    format!("kubectl patch {} --type merge --patch {patch}", target(resource, object))
 }
 
 /// Returns a HelmChart or a HelmRelease in the form that its controller ignores. Returns `None` for
-/// any other object.
+/// any other object, and for one that is too malformed for the API server to accept.
 pub(super) fn paused(manifest: &Manifest) -> Option<Manifest> {
     let installer = Installer::of(manifest.object_type.group_and_kind())?;
     let mut object = manifest.json();
@@ -79,12 +128,12 @@ impl PausedObject {
     /// `undeleted` is the namespace that the command has brought back.
     pub(super) fn explain(&self, undeleted: &str) -> String {
         let mut steps = Vec::new();
-        let target = text(&self.object["spec"]["targetNamespace"]);
-        if !target.is_empty() && target != undeleted {
+        let app_namespace = text(&self.object["spec"]["targetNamespace"]);
+        if !app_namespace.is_empty() && app_namespace != undeleted {
             steps.push(format!(
                 "if its app was deleted too, bring that back, or it is installed anew: \
                  `k3s-server undelete {}`",
-                quoted(&target)
+                quoted(&app_namespace)
             ));
         }
         steps.push(
@@ -98,7 +147,7 @@ impl PausedObject {
             }
             Installer::FluxRelease => {
                 let patch = json!({ "spec": { "suspend": null } });
-                let command = self.patching("helmreleases.helm.toolkit.fluxcd.io", &patch);
+                let command = patching(self.installer.resource(), &self.object, &patch);
                 steps.push(format!("let Flux upgrade the release: `{command}`"));
                 ("Flux", "HelmRelease")
             }
@@ -123,26 +172,18 @@ impl PausedObject {
 
         let mut patch = json!({ "spec": { "failurePolicy": "abort" } });
         if self.has_config {
-            let command = self.patching("helmchartconfigs.helm.cattle.io", &patch);
+            let command = patching("helmchartconfigs.helm.cattle.io", &self.object, &patch);
             steps.push(format!("keep its HelmChartConfig from allowing a reinstall: `{command}`"));
         }
 
         patch["metadata"] = json!({ "annotations": { UNMANAGED: null } });
         steps.push(format!(
-            "let K3s upgrade the release. With this `failurePolicy`, a failed upgrade waits for \
-             `helm rollback`; by default, K3s would reinstall the app without its data: `{}`",
-            self.patching("helmcharts.helm.cattle.io", &patch)
+            "let K3s upgrade the release. With this `failurePolicy`, a failed upgrade waits until \
+             you have corrected the values and run `helm rollback`; by default, K3s would \
+             reinstall the app without its data: `{}`",
+            patching(self.installer.resource(), &self.object, &patch)
         ));
         steps
-    }
-
-    fn patching(&self, resource: &str, patch: &Json) -> String {
-        format!(
-            "kubectl patch {resource} {} --namespace {} --type merge --patch {}",
-            quoted(&self.metadata("name")),
-            quoted(&self.metadata("namespace")),
-            quoted(&patch.to_string())
-        )
     }
 
     fn metadata(&self, field: &str) -> String {

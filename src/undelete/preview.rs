@@ -395,6 +395,9 @@ fn left_out(undeletion: &Undeletion) -> Vec<String> {
         } else {
             lines.extend(by_kind("    ", ids, OTHER_NAMES_MAX));
         }
+        if omission == Omission::OfOtherApp {
+            lines.extend(ids.iter().filter_map(|id| command_for_app_of(undeletion, id)));
+        }
     }
 
     let unchanged: Vec<_> =
@@ -406,9 +409,19 @@ fn left_out(undeletion: &Undeletion) -> Vec<String> {
     lines
 }
 
+/// Returns the line with the command for the app of a HelmChart.
+fn command_for_app_of(undeletion: &Undeletion, chart: &ObjectId) -> Option<String> {
+    let object = undeletion.contents.objects[chart].manifest.as_ref()?.json();
+    let namespace = quoted(&one_line(object["spec"]["targetNamespace"].as_str()?));
+    Some(format!("    `k3s-server undelete {namespace}` brings {} back", one_line(&chart.name)))
+}
+
 fn other_deletions(undeletion: &Undeletion, now: i64) -> Vec<String> {
     let line = |group: &DeletionGroup| {
-        let text = format!("{}, {}", when(group.first().began_at, now), describe_group(group));
+        let mut text = format!("{}, {}", when(group.first().began_at, now), describe_group(group));
+        if group.undeleted_at().is_some() {
+            text += "; `undelete` has run for it";
+        }
         hanging(&format!("  --deletion {}: ", group.id()), &text)
     };
     let (apps, others): (Vec<_>, Vec<_>) =

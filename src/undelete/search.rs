@@ -11,6 +11,7 @@ use k3s_server_volumes::restore::deleted::EarlierData;
 use k3s_server_volumes::state::VolumeClusterState;
 
 use super::backups::LazyBackups;
+use super::charts;
 use super::claims::{ClaimPlan, LiveVolume, MissingClaim};
 use super::cluster::{Cluster, claim_type, volume_type};
 use super::contents::{Contents, ObjectId, Relation};
@@ -70,7 +71,7 @@ pub fn plan(
     let claims = plan_claims(sources.cluster, &chosen, &state)?;
     let mut stayed_claims = stayed_claims(sources.cluster, &chosen);
     stayed_claims.retain(|id| !claims.contains_key(&id.name) && !differences.contains_key(id));
-    Ok(Undeletion {
+    let undeletion = Undeletion {
         request: request.clone(),
         claims,
         stayed_claims,
@@ -82,7 +83,9 @@ pub fn plan(
         source: chosen.source,
         contents: chosen.contents,
         plan: chosen.plan,
-    })
+    };
+    charts::check_paused(&undeletion, sources.cluster)?;
+    Ok(undeletion)
 }
 
 /// Waits a while until the namespace has no volume that is about to go. The plan refuses one that

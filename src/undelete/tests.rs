@@ -754,7 +754,8 @@ fn only_the_own_copies_of_the_deleted_claims_in_the_namespace_are_deleted() {
     }
     for (name, is_released) in [("bound", false), ("retained", true)] {
         let claim = format!("shop/{name}");
-        let volume = Volume { name: name.to_owned(), claim, is_released, ..Volume::default() };
+        let mut volume = Volume { name: name.to_owned(), claim, is_released, ..Volume::default() };
+        volume.exclusion = Some("excluded by its annotation");
         state.volumes.insert(name.to_owned(), volume);
     }
     let lost = ClaimFacts { is_bound: true, ..ClaimFacts::default() };

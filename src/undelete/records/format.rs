@@ -80,6 +80,9 @@ pub struct Deletion {
     pub has_pods: bool,
     /// Whether it has a Secret other than a Helm release.
     pub has_secrets: bool,
+    /// Whether every object is known to have had an owner.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_only_owned: bool,
     /// The volume of each claim, by the claim's key. The name is empty if the claim had none.
     pub claims: BTreeMap<String, String>,
     /// The keys that its workloads refer to, and the tags of what they own or were installed with.

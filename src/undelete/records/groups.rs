@@ -25,6 +25,7 @@ struct Pattern<'a> {
     /// The resources of the objects that their summaries name.
     resources: BTreeSet<&'a str>,
     has_secrets: bool,
+    has_only_owned: bool,
 }
 
 impl<'a> Pattern<'a> {
@@ -40,6 +41,7 @@ impl<'a> Pattern<'a> {
             namespace: if has_built_in { Some(&parts[0].namespace) } else { None },
             resources: keys.iter().map(|key| key.resource).collect(),
             has_secrets,
+            has_only_owned: parts.iter().all(|part| part.has_only_owned),
         }
     }
 }
@@ -96,7 +98,8 @@ impl DeletionGroup {
             for (later, &position) in similar.iter().rev().enumerate() {
                 repetitions[position] = later;
             }
-            if pattern.namespace.is_none() && similar.len() >= ROUTINE_MIN {
+            let may_be_of_add_on = pattern.namespace.is_none() || pattern.has_only_owned;
+            if may_be_of_add_on && similar.len() >= ROUTINE_MIN {
                 routine.extend(similar);
             }
         }
@@ -114,7 +117,8 @@ impl DeletionGroup {
         self.repetitions
     }
 
-    /// Returns whether it has only custom resources of kinds that are deleted all the time.
+    /// Returns whether it is one of many similar deletions that have only custom resources, or only
+    /// objects with an owner.
     pub const fn is_routine(&self) -> bool {
         self.is_routine
     }
@@ -151,9 +155,10 @@ impl DeletionGroup {
         keys
     }
 
-    /// Returns whether it has a claim, or something that runs pods.
+    /// Returns whether it has a claim, or something that runs pods. The claims that an add-on
+    /// deletes all the time are no apps.
     pub fn is_app(&self) -> bool {
-        self.parts.iter().any(|part| part.has_pods || !part.claims.is_empty())
+        !self.is_routine && self.parts.iter().any(|part| part.has_pods || !part.claims.is_empty())
     }
 
     pub fn has_workloads(&self) -> bool {

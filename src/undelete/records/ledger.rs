@@ -166,9 +166,8 @@ impl Ledger {
     pub(super) fn into_requests(self, lookup: &dyn Lookup) -> Result<Vec<RequestOp>, ReadError> {
         let mut requests: Vec<_> = self.changed().map(Deletion::storing).collect();
 
-        // `status` mentions `undelete` for a volume only if its app's passwords would be lost
-        // without.
-        // Otherwise the key of an earlier deletion, which was undone since, has to go.
+        // A volume has a key only if its last deletion has Secrets, because `status` then prints
+        // that deletion. The key of an earlier deletion, which was undone since, has to go.
         let mut deletion_of_volume = BTreeMap::new();
         for deletion in self.changed() {
             let id = if self.has_secrets(deletion) { Some(deletion.id) } else { None };
@@ -256,7 +255,10 @@ impl Ledger {
 
         let candidates = self.newest_first(&deletion.namespace).filter(|it| it.id != deletion.id);
         for earlier in candidates.take_while(|earlier| earlier.id > object.record.created) {
-            let is_needed = key.resource == registry::NAMESPACES
+            // A namespace with another app's custom resources is that app's deletion.
+            let is_emptied_namespace =
+                key.resource == registry::NAMESPACES && deletion.workloads.is_empty();
+            let is_needed = is_emptied_namespace
                 || earlier.needs.iter().any(|need| tags.iter().any(|tag| refers_to(need, tag)));
             if !is_needed || earlier.workloads.is_empty() {
                 continue;
@@ -355,8 +357,8 @@ impl ListRoom {
     }
 }
 
-/// Returns whether an object is recorded although no deletion is in progress. Kubernetes deletes an
-/// owner first, except in a namespace that is being deleted.
+/// Returns whether an object is recorded although no deletion is in progress. An owner is deleted
+/// first, except with its namespace and with `--cascade=foreground`. The latter is not recognized.
 fn may_begin_deletion(object: &DeletedObject, key: &RegistryKey<'_>) -> bool {
     let follows_owner =
         object.manifest.as_ref().is_some_and(|manifest| kinds::only_follows_owner(key, manifest));
@@ -370,6 +372,10 @@ fn is_essential(key: &RegistryKey<'_>, manifest: Option<&Manifest>) -> bool {
 
 /// Adds what later decisions need to know of an object to the summary of its deletion.
 fn summarize(deletion: &mut Deletion, object: &DeletedObject, key: &RegistryKey<'_>) {
+    let is_first = deletion.objects == 1;
+    let is_owned = object.manifest.as_ref().is_some_and(|it| !it.metadata.owners.is_empty());
+    deletion.has_only_owned = is_owned && (is_first || deletion.has_only_owned);
+
     if deletion.examples.len() < EXAMPLES_MAX {
         deletion.examples.push(object.key.clone());
     }

@@ -47,12 +47,12 @@ impl RankedGroup {
         now.is_synchronized && self.group.parts().iter().all(has_expired)
     }
 
-    /// Returns how often the deletion was repeated, if that was often enough to be a routine. The
-    /// objects of an app outside its namespace stay as long as that app.
-    fn routine_repetitions(&self) -> Option<usize> {
+    /// Returns how often the deletion was repeated, or 0 if that was too seldom to make it go
+    /// first. The objects of an app outside its namespace stay as long as that app.
+    fn frequent_repetitions(&self) -> usize {
         let repetitions = self.group.repetitions();
         let is_of_other_app = !self.group.is_app() && self.importance != Importance::WithoutApp;
-        if repetitions >= ROUTINE_MIN && !is_of_other_app { Some(repetitions) } else { None }
+        if repetitions >= ROUTINE_MIN && !is_of_other_app { repetitions } else { 0 }
     }
 
     /// Returns whether more objects may follow, which would look like a complete deletion.
@@ -75,8 +75,9 @@ pub(super) fn to_erase(
 
     let mut used_bytes: u64 = groups.iter().map(RankedGroup::bytes).sum();
     groups.retain(|it| it.importance != Importance::AppWithData && !it.is_in_progress(now));
-    groups
-        .sort_by_key(|it| (!it.has_expired(now), Reverse(it.routine_repetitions()), it.importance));
+    groups.sort_by_key(|it| {
+        (!it.has_expired(now), Reverse(it.frequent_repetitions()), it.importance)
+    });
 
     let mut erased = Vec::new();
     for ranked in groups {

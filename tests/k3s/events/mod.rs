@@ -240,7 +240,7 @@ pub const EVENTS: &[Event] = &[
     ),
     with_addons(
         "helm-chart-deleted",
-        "three HelmCharts are deleted; `undelete`",
+        "four HelmCharts are deleted; `undelete`",
         undelete_helm_chart::deleted_helm_charts,
     ),
     with_addons(

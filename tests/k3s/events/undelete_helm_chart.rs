@@ -1,4 +1,4 @@
-//! Three apps that K3s' Helm controller has installed lose their HelmCharts, and `undelete` brings
+//! Four apps that K3s' Helm controller has installed lose their HelmCharts, and `undelete` brings
 //! them back. The controller and its Jobs are real.
 
 use std::time::Duration;
@@ -15,10 +15,12 @@ const CHARTS: &str = "/apis/helm.cattle.io/v1/namespaces/kube-system/helmcharts"
 const JOBS: &str = "/apis/batch/v1/namespaces/kube-system/jobs";
 
 /// The apps, each with a namespace and a HelmChart of its name. The owner names the wrong namespace
-/// for the first, and has changed the image of the second by hand.
+/// for the first, and has changed the images of the next two by hand. The owner hands the third
+/// back without correcting its values.
 const MISNAMED: &str = "notes-misnamed";
 const CHANGED: &str = "notes-changed";
-const APPS: [&str; 3] = [MISNAMED, CHANGED, "notes-unchanged"];
+const CONFLICTING: &str = "notes-conflicting";
+const APPS: [&str; 4] = [MISNAMED, CHANGED, CONFLICTING, "notes-unchanged"];
 
 const APP_BOARD: usize = 1;
 const NEW_IMAGE: &str = "lab.invalid/app:2";
@@ -105,6 +107,16 @@ fn delete_and_undelete(scene: &Scene<'_>, app: &str) -> String {
     printed(&output, "kubectl patch helmcharts")
 }
 
+/// Waits until the Job of an app has failed twice. Its second attempt is the one that would
+/// reinstall the app.
+fn wait_for_second_failure(scene: &Scene<'_>, app: &str) {
+    let pods = format!("get pods -l job-name=helm-install-{app} -o jsonpath={{..restartCount}}");
+    until("the upgrade has failed twice", || {
+        let counts = kubectl(scene, "kube-system", &pods);
+        counts.split_whitespace().any(|count| count.parse::<u32>().is_ok_and(|count| count >= 2))
+    });
+}
+
 fn set_value(scene: &Scene<'_>, app: &str, key: &str, value: &str) {
     let patch = json!({ "spec": { "set": { key: value } } });
     scene.api.must("PATCH", &format!("{CHARTS}/{app}"), &patch);
@@ -116,7 +128,9 @@ pub fn deleted_helm_charts(scene: &mut Scene<'_>) {
     scene
         .host(APP_BOARD)
         .shell(&format!("k3s ctr images tag --force lab.invalid/app:1 {NEW_IMAGE}"));
-    kubectl(scene, CHANGED, &format!("set image deploy/notes web={NEW_IMAGE}"));
+    for app in [CHANGED, CONFLICTING] {
+        kubectl(scene, app, &format!("set image deploy/notes web={NEW_IMAGE}"));
+    }
     let expected = APPS.map(|app| identity(scene, app));
     scene.run(&["volume", "backup"]);
 
@@ -131,6 +145,10 @@ pub fn deleted_helm_charts(scene: &mut Scene<'_>) {
     set_value(scene, CHANGED, "image", NEW_IMAGE);
     for (app, handover) in APPS.into_iter().zip(handovers) {
         scene.host(0).shell(&handover);
+        if app == CONFLICTING {
+            wait_for_second_failure(scene, app);
+            continue;
+        }
         until("the controller has upgraded the release", || {
             scene.api.get(&format!("{JOBS}/helm-install-{app}"))["status"]["succeeded"] == 1
         });

@@ -106,6 +106,7 @@ fn an_app_that_is_gone_loses_its_copies_and_notices_only_with_the_option() {
     forget_app(&lab, &["--yes"]);
     let preview = forget_app(&lab, &["--delete-copies", "--dry-run"]);
     assert!(preview.contains(VOLUME) && !preview.contains("pvc-2"), "{preview}");
+    assert!(preview.contains("NOT"), "{preview}");
     assert_eq!(lab.generations(), [1]);
 
     delete_secret();

@@ -4,6 +4,7 @@ use serde_json::{Value as Json, json};
 
 use super::{HOUR, MINUTE, Server, WRITE_LIMIT, registry};
 use crate::undelete::records::format::{self, Deletion};
+use crate::undelete::records::groups::ROUTINE_MIN;
 use crate::undelete::records::steps::Recorder;
 
 /// Stores a custom resource, and returns its key.
@@ -30,7 +31,7 @@ fn what_common_add_ons_delete_causes_no_write() {
         custom(&server, "cilium.io/ciliumidentities", "", "4711", &json!([])),
         custom(&server, "reports.kyverno.io/ephemeralreports", "shop", "a", &json!([])),
         custom(&server, "wgpolicyk8s.io/policyreports", "shop", "a", &owned_by("Service")),
-        custom(&server, "longhorn.io/snapshots", "longhorn-system", "a", &owned_by("Volume")),
+        custom(&server, "scan.invalid/reports", "shop", "a", &owned_by("ConfigMap")),
     ];
 
     keys.iter().for_each(|key| server.delete(key));
@@ -50,12 +51,64 @@ fn owned_secret_begins_a_deletion_and_another_owned_object_only_joins_one() {
     assert_eq!(server.names(), ["settings password"]);
 }
 
+#[test]
+fn custom_resource_that_another_has_adopted_is_recorded_only_beside_it() {
+    let mut server = Server::new();
+    let owners = json!([{ "apiVersion": "cluster.x-k8s.io/v1", "kind": "Cluster", "name": "a" }]);
+    let keys = [
+        custom(&server, "longhorn.io/snapshots", "home", "alone", &owners),
+        custom(&server, "cluster.x-k8s.io/clusters", "home", "a", &json!([])),
+        custom(&server, "cluster.x-k8s.io/machinedeployments", "home", "adopted", &owners),
+    ];
+
+    server.delete_all(&keys);
+
+    assert_eq!(server.names(), ["a adopted"]);
+}
+
+#[test]
+fn namespace_with_an_operators_app_does_not_join_the_app_that_it_has_replaced() {
+    let mut server = Server::new();
+    server.create("namespaces", "home", json!({}));
+    server.delete_all(&server.install("home", "db", "a"));
+    server.pass(HOUR);
+
+    let cluster = custom(&server, "db.invalid/clusters", "home", "db", &json!([]));
+    let metadata = json!({ "deletionTimestamp": "2027-01-01T00:00:00Z" });
+    let namespace = server.create("namespaces", "home", json!({ "metadata": metadata }));
+    server.delete_all(&[cluster, namespace]);
+
+    assert_eq!(server.groups().len(), 2);
+}
+
+#[test]
+fn claims_that_an_add_on_deletes_all_the_time_are_no_apps() {
+    let mut server = Server::new();
+    let owned = json!({ "metadata": { "ownerReferences": owned_by("PipelineRun") } });
+    let delete_claim = |server: &mut Server, name: usize, object: &Json| {
+        let claim = server.create(registry::CLAIMS, &format!("ci/{name}"), object.clone());
+        server.delete_all(&[claim]);
+        server.pass(11 * MINUTE);
+    };
+    let apps = |server: &Server| server.groups().iter().filter(|group| group.is_app()).count();
+
+    delete_claim(&mut server, 0, &json!({}));
+    delete_claim(&mut server, 1, &owned);
+    assert_eq!(apps(&server), 2);
+
+    for name in 2..=ROUTINE_MIN {
+        delete_claim(&mut server, name, &owned);
+    }
+    assert_eq!(apps(&server), 1);
+}
+
 /// The limit has room for about 120 deletions, and three programs make 180.
 #[test]
 fn routines_of_unknown_add_ons_displace_only_their_own_deletions() {
     let mut server = Server::new();
     server.recorder = Recorder::new(1 << 20, WRITE_LIMIT, server.state.instant);
-    server.delete_all(&[server.create("secrets", "home/password", json!({}))]);
+    let of_runner = json!({ "metadata": { "ownerReferences": owned_by("Runner") } });
+    server.delete_all(&[server.create("secrets", "runners/password", json!({}))]);
     server.pass(2 * MINUTE);
     server.delete_all(&[custom(&server, "db.invalid/clusters", "home", "db", &json!([]))]);
 
@@ -65,7 +118,7 @@ fn routines_of_unknown_add_ons_displace_only_their_own_deletions() {
         let keys = [
             custom(&server, "scan.invalid/reports", &name, "report", &json!([])),
             custom(&server, "ci.invalid/runs", "home", &name, &json!([])),
-            server.create("secrets", &format!("runners/{name}"), json!({})),
+            server.create("secrets", &format!("runners/{name}"), of_runner.clone()),
         ];
         server.delete_all(&keys);
     }

@@ -80,6 +80,66 @@ fn helm_chart_comes_back_paused_and_the_command_that_hands_it_back_forbids_a_rei
 }
 
 #[test]
+fn fix_for_a_helm_chart_with_other_values_pauses_it_before_its_deletion() {
+    let (machine, api) = started();
+    create_and_delete(&machine, &[chart(PASSWORD), helm_chart()].concat());
+    let mut other = helm_chart().remove(0).1;
+    other["metadata"]["uid"] = "applied-again".into();
+    other["spec"]["version"] = "2.0.0".into();
+    serve(&api, CHART, other);
+
+    let (status, output) = undelete(&machine, &["shop", "--yes"]);
+
+    assert_eq!(status, 1, "{output}");
+    let metadata = json!({ "annotations": { UNMANAGED: "true" }, "finalizers": ["a.b/own"] });
+    let pause = json!({ "metadata": metadata });
+    assert_eq!(printed_patches(&output), [("helmcharts".to_owned(), pause)]);
+    let commands = printed_commands(&output);
+    let (_, deletion) = commands[0].split_once(" && ").unwrap();
+    assert_eq!(deletion, "kubectl delete helmcharts.helm.cattle.io shop --namespace kube-system");
+
+    api.state().objects.remove(CHART);
+    assert_eq!(run_printed(&machine, &commands[1]).0, 0);
+    assert!(api.state().objects[CHART]["spec"]["version"].is_null());
+}
+
+#[test]
+fn values_of_an_existing_helm_chart_come_back_only_while_it_is_paused() {
+    let (machine, api) = started();
+    create_and_delete(&machine, &[in_kube_system("secrets", secret("values", PASSWORD))]);
+    let mut config = object("helm.cattle.io/v1", "HelmChartConfig", "shop");
+    config["metadata"]["namespace"] = "kube-system".into();
+    config["spec"] = json!({ "valuesSecrets": [{ "name": "values" }] });
+    serve(&api, &CHART.replace("helmcharts", "helmchartconfigs"), config);
+    let mut live = helm_chart().remove(0).1;
+    serve(&api, CHART, live.clone());
+
+    let (status, output) = undelete(&machine, &["kube-system", "--yes"]);
+    assert_eq!((status, api.state().writes.len()), (1, 0), "{output}");
+
+    let (_, pause) = printed_patches(&output).remove(0);
+    live["metadata"]["annotations"] = pause["metadata"]["annotations"].clone();
+    serve(&api, CHART, live);
+    let (status, output) = run_printed(&machine, &printed_commands(&output)[1]);
+
+    assert_eq!((status, printed_patches(&output).len()), (0, 2), "{output}");
+    assert_eq!(created(&api), ["values"]);
+}
+
+#[test]
+fn forget_names_the_claim_that_has_stayed_and_needs_the_secrets() {
+    let (machine, _api) = started();
+    let claim = object("v1", "PersistentVolumeClaim", "ledger");
+    create(&machine, &[stored("persistentvolumeclaims", claim)]);
+    let mut objects = chart(PASSWORD);
+    let volumes = json!([{ "persistentVolumeClaim": { "claimName": "ledger" } }]);
+    objects[0].1["spec"]["template"]["spec"]["volumes"] = volumes;
+    create_and_delete(&machine, &objects);
+
+    assert_exits(&machine, &["shop", "--forget", "--delete-copies", "--dry-run"], 0, &["ledger"]);
+}
+
+#[test]
 fn helm_release_of_flux_comes_back_suspended() {
     let (machine, api) = started();
     let mut release = object("helm.toolkit.fluxcd.io/v2", "HelmRelease", "shop");
@@ -125,7 +185,7 @@ fn secret_that_was_deleted_beside_a_helm_chart_is_listed_and_comes_back_without_
     create_and_delete(&machine, &[chart(PASSWORD), helm_chart(), own].concat());
 
     assert!(listing(&machine).contains("undelete kube-system"));
-    assert_exits(&machine, &["kube-system", "--yes"], 0, &["HelmChart: shop"]);
+    assert_exits(&machine, &["kube-system", "--yes"], 0, &["HelmChart: shop", "undelete shop"]);
     assert_eq!(created(&api), ["registry"]);
 }
 
@@ -204,7 +264,9 @@ fn claim_that_comes_back_alone_waits_for_the_pod_that_uses_it() {
 fn listing_omits_a_deletion_once_it_is_undone_and_not_before() {
     let (machine, api) = started();
     let objects = chart(PASSWORD);
-    create_and_delete(&machine, &objects);
+    // This one never returns to the datastore, like the endpoint that 0.12.0 has recorded for a pod.
+    let of_add_on = [stored("lab.invalid/accounts", object("lab.invalid/v1", "Account", "once"))];
+    create_and_delete(&machine, &[&of_add_on[..], &objects].concat());
     let listed_deletions = || listing(&machine).matches("undelete shop --deletion").count();
 
     *api.state() = ApiState { fails_after: Some(1), ..ApiState::default() };
