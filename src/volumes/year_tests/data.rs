@@ -74,6 +74,8 @@ pub struct App {
     pub before_loss: Option<(String, u64)>,
     /// The seconds for which its claim existed, once that is deleted.
     pub lifetime: Option<i64>,
+    /// The time of the oldest generation that a check has seen.
+    pub first_copied_at: Option<i64>,
 }
 
 impl App {
@@ -87,6 +89,7 @@ impl App {
             last_copied: None,
             before_loss: None,
             lifetime: None,
+            first_copied_at: None,
         };
         app.add(PIECES);
         app

@@ -88,6 +88,10 @@ pub struct Counts {
     pub mistakes: u64,
     /// The mistakes that could not be undone for two days.
     pub lasting_mistakes: u64,
+    /// The times that a volume was found without a generation of two days ago.
+    pub short_reaches: u64,
+    /// The lasting mistakes and the short reaches during which `status` had no warning.
+    pub unreported: u64,
     pub steps: u64,
     pub steps_with_warning: u64,
     pub written_bytes: u64,

@@ -35,9 +35,15 @@ impl Home {
 
         let time = self.state.now;
         let mut recent = self.stored_generations(&volume);
+        // The retention thins out the early copies of a volume's first day.
+        let is_older_than_a_day = recent.iter().any(|(copied_at, _)| time - copied_at >= DAY);
         recent.retain(|(copied_at, _)| time - copied_at < SETTLED_AFTER);
         lost.retain(|id, _| recent.iter().all(|(_, pieces)| pieces.contains_key(id)));
-        if !recent.is_empty() && !lost.is_empty() {
+        if recent.is_empty() {
+            lost.clear();
+        }
+
+        if is_older_than_a_day {
             self.counts.mistakes += 1;
             self.mistakes.push(Mistake { volume, time, lost });
         }
@@ -55,9 +61,30 @@ impl Home {
         self.delete_claim(&name);
     }
 
+    /// Returns whether a generation from before a mistake has the files that it has cost.
     fn can_undo(&self, mistake: &Mistake) -> bool {
         let has_all = |pieces: &Pieces| mistake.lost.keys().all(|id| pieces.contains_key(id));
-        self.stored_generations(&mistake.volume).into_iter().any(|(_, pieces)| has_all(pieces))
+        let mut stored = self.stored_generations(&mistake.volume).into_iter();
+        stored.any(|(copied_at, pieces)| copied_at <= mistake.time && has_all(pieces))
+    }
+
+    /// Checks that each volume could undo a mistake of two days ago, whether or not one was made.
+    fn check_reach(&mut self, warns: bool) {
+        let now = self.state.now;
+        for name in Vec::from_iter(self.state.volumes.keys().cloned()) {
+            let oldest = self.stored_generations(&name).iter().map(|(time, _)| *time).min();
+            let app = self.apps.get_mut(&name).unwrap();
+            app.first_copied_at = app.first_copied_at.or(oldest);
+
+            // The first daily generation may be a day later than the first copy.
+            let is_old_enough =
+                app.first_copied_at.is_some_and(|it| now - it >= UNDOABLE_FOR + DAY);
+            if is_old_enough && oldest.is_none_or(|time| now - time < UNDOABLE_FOR) {
+                self.counts.short_reaches += 1;
+                self.counts.unreported += u64::from(!warns);
+                self.check(false, || format!("{name} cannot go back two days"));
+            }
+        }
     }
 
     /// Checks that a generation has the files of each recent mistake, or that `status` warns.
@@ -65,9 +92,12 @@ impl Home {
         let warns = report::report(&self.state).conditions.iter().any(Condition::is_alarm);
         self.counts.steps += 1;
         self.counts.steps_with_warning += u64::from(warns);
+        self.check_reach(warns);
 
         for mistake in std::mem::take(&mut self.mistakes) {
-            if self.state.now - mistake.time >= UNDOABLE_FOR {
+            // The owner may forget the copies of a deleted claim.
+            let is_deleted = !self.state.volumes.contains_key(&mistake.volume);
+            if is_deleted || self.state.now - mistake.time >= UNDOABLE_FOR {
                 continue;
             }
             if self.can_undo(&mistake) {
@@ -76,6 +106,7 @@ impl Home {
             }
 
             self.counts.lasting_mistakes += 1;
+            self.counts.unreported += u64::from(!warns);
             self.check(warns, || {
                 format!("a mistake in {} cannot be undone, and nothing warns", mistake.volume)
             });

@@ -1,6 +1,7 @@
 //! `volume get` and `volume files`, which read single paths of a generation.
 
 use std::path::PathBuf;
+use std::time::Instant;
 
 use k3s_server::volumes::secrets;
 use serde_json::json;
@@ -103,6 +104,35 @@ fn deleted_file_of_a_deleted_claim_comes_back_from_a_card_and_from_a_bucket() {
     assert!(refusal(&lab, "link/", "data").contains("symbolic link"));
     assert!(refusal(&lab, "disk", "other").contains("needs 3.0 MiB"));
     assert_eq!(shell(lab.cluster.dir(), "find disk empty -mindepth 1"), "");
+}
+
+/// With `VOLUME_MEGABYTES=1000` and `--nocapture`, this prints the time for a volume of that size.
+#[test]
+fn small_file_is_fetched_without_the_data_of_the_others() {
+    let given: Option<u64> = std::env::var("VOLUME_MEGABYTES").ok().map(|it| it.parse().unwrap());
+    let megabytes = given.unwrap_or(10);
+    let mut lab = Lab::new(2, "");
+    if given.is_some() {
+        lab = lab.with_real_keys();
+        let larger = format!("rm card.img; mkfs.ext4 -q card.img {}M", 200 + 4 * megabytes);
+        lab.swap_card(OWNER, &larger);
+        lab.swap_card(RECEIVER, &larger);
+        lab.add_volume(VOLUME);
+    }
+    lab.enable(&[]);
+    let photos = format!("mkdir photos; head -c {megabytes}M /dev/urandom | split -b 2M - photos/");
+    shell(&lab.volume(OWNER), &photos);
+    lab.succeeds(&["backup"]);
+    // The small file is in a small pack of the first generation.
+    shell(&lab.card(RECEIVER), "find store/pvc-1/data -type f -size +1024k -delete");
+
+    let began = Instant::now();
+    assert!(get(&lab, "small", &[], "data").contains("from generation 2"));
+    println!("one file from {megabytes} MiB: {:.1?}", began.elapsed());
+
+    assert_eq!(shell(&directory(&lab, "small"), "cat data"), "1\n");
+    assert!(refusal(&lab, "large", "photos").contains("--at"), "their packs are missing");
+    assert!(!directory(&lab, "large").exists());
 }
 
 #[test]
