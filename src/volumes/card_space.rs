@@ -96,6 +96,11 @@ impl CardSpace {
     }
 }
 
+/// Returns [`CardSpace::negligible`] for a card with this limit.
+pub const fn negligible_for_limit(limit: u64) -> u64 {
+    CardSpace { capacity: limit.saturating_mul(LIMIT_DIVISOR), free: 0, copies: 0 }.negligible()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

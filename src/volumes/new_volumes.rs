@@ -2,9 +2,11 @@
 //!
 //! A volume's first copy often holds an empty database, so further ones follow in its first hours.
 //! Many new volumes belong to an app that is only tried, or to one run of a CI system. So these
-//! copies take no other volume's history, and `budget` deletes them first once their claim is gone.
+//! copies take no other volume's history, apart from a small one of the first files, and `budget`
+//! deletes them first once their claim is gone.
 
-use crate::records::{DirectoryState, Repository, VolumeRecord};
+use crate::card_space;
+use crate::records::{DirectoryState, Generation, Repository, VolumeRecord};
 use crate::state::{Volume, VolumeClusterState};
 
 /// The age in seconds up to which a volume counts as new.
@@ -41,6 +43,9 @@ pub fn note_deletion(state: &VolumeClusterState, name: &str, record: &mut Volume
 }
 
 /// Returns whether a volume is gone, and its claim is known to have been deleted on its first day.
+///
+/// The store's note shows that, and so does a last copy, which is also in the records of earlier
+/// releases. A later generation disproves both, because `undelete` may have brought the claim back.
 pub fn was_deleted_on_first_day(state: &VolumeClusterState, name: &str) -> bool {
     let record = state.record(name);
     let last_copy = record.last_copy.as_ref().zip(record.created_at);
@@ -71,6 +76,16 @@ pub fn lacks_first_files(
         && repository.was_found_whole()
         && repository.newest().is_some_and(|newest| newest.bytes == 0)
         && repository.attempted_at < state.record(&volume.name).directory_changed_at
+}
+
+/// Returns whether an early copy that does not fit asks its card for space, instead of being
+/// omitted. `newest` is the newest generation there, and `bytes` the size of the new data.
+///
+/// Only the first files do, and only if they are small. An app that is tried for minutes may begin
+/// with a large download, which has to wait for its first scheduled backup.
+pub fn may_ask_for_space(newest: Option<&Generation>, bytes: u64, card_limit: u64) -> bool {
+    newest.is_some_and(|generation| generation.bytes == 0)
+        && bytes < card_space::negligible_for_limit(card_limit)
 }
 
 /// Returns whether a board has to look for changes of a new volume, and to copy them.

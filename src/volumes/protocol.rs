@@ -81,7 +81,7 @@ pub enum BackupOccasion {
     #[default]
     Regular,
     /// The volume is new. The board omits the backup if no file has changed, or if the changes do
-    /// not fit into the free space.
+    /// not fit into the free space and are not the small first files.
     NewVolume,
     /// The claim with this UID was deleted. The board omits the backup if it is short of space.
     DeletedClaim(String),

@@ -218,7 +218,7 @@ pub fn surplus(
 }
 
 /// Returns the names of the volumes whose data a restore could give to an existing claim.
-fn offered_for_restore(state: &VolumeClusterState) -> BTreeSet<String> {
+pub(crate) fn offered_for_restore(state: &VolumeClusterState) -> BTreeSet<String> {
     state
         .bound_volumes()
         .flat_map(|volume| [choice::predecessors(state, volume), choice::candidates(state, volume)])
@@ -318,8 +318,8 @@ pub(crate) fn continued_on_cards(
 
 /// Returns the ids of the generations on the cards with which a volume can go back two days.
 ///
-/// The first is its newest generation of that age, or its oldest one if all are younger. The last
-/// one of each later day stays too, because it takes that place in turn.
+/// The first is its newest generation of that age, or its oldest one with data if all are younger.
+/// The last one of each later day stays too, because it takes that place in turn.
 pub(crate) fn needed_to_go_back(state: &VolumeClusterState, name: &str) -> BTreeSet<String> {
     let on_cards = state.record(name).repositories.iter().filter(|repository| {
         let Repository { target, unreadable, .. } = repository;
@@ -330,7 +330,8 @@ pub(crate) fn needed_to_go_back(state: &VolumeClusterState, name: &str) -> BTree
     let mut ids = BTreeSet::new();
     for series in all_series(on_cards.flat_map(|repository| &repository.generations)) {
         let old_enough = series.iter().rposition(|it| it.time <= state.now - REACH_MIN);
-        let reach = &series[old_enough.unwrap_or(0)..];
+        let oldest_with_data = series.iter().position(|generation| generation.bytes > 0);
+        let reach = &series[old_enough.or(oldest_with_data).unwrap_or(0)..];
 
         ids.extend(reach.first().map(|generation| generation.id.clone()));
         ids.extend(last_of_each_period(reach, DAY, 0).into_iter().map(|at| reach[at].id.clone()));

@@ -395,10 +395,14 @@ fn due_backup(
 
         let repository = record.repository(&target);
         if is_due(policy, repository, state.now)
-            || repository.is_some_and(|it| new_volumes::lacks_first_files(state, volume, it))
             || repository.is_some_and(|it| is_allowed_since_failure(volume, it))
         {
             return Some((target, BackupOccasion::Regular));
+        }
+        if new_volumes::lacks_first_files(state, volume, repository?) {
+            let is_new = new_volumes::is_new(state, volume);
+            let occasion = if is_new { BackupOccasion::NewVolume } else { BackupOccasion::Regular };
+            return Some((target, occasion));
         }
         // One target is enough against a dead card.
         let is_early_copy_due =

@@ -835,7 +835,9 @@ impl ClaimFacts {
         // StatefulSet that is scaled down with `whenScaled: Delete`.
         let mut owners = claim.metadata.owners.into_iter();
         let controlling_pod = owners.find(|it| it.is_controller && it.kind == "Pod");
-        let ephemeral_of = controlling_pod.filter(|pod| name.contains(&format!("/{}-", pod.name)));
+        let own_name = name.rsplit('/').next().unwrap_or(name);
+        let ephemeral_of =
+            controlling_pod.filter(|pod| own_name.starts_with(&format!("{}-", pod.name)));
         let owning_pod = ephemeral_of.map(|pod| pod.uid);
 
         Self {

@@ -14,7 +14,7 @@ use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
 use crate::generations::{self, StoredGeneration};
 use crate::protocol::{BackupOccasion, BackupTask, JobResult, SessionRequest, VolumeJob};
 use crate::records::Generation;
-use crate::{history, instant, memory};
+use crate::{history, instant, memory, new_volumes};
 use k3s_server_appliance::conditions::formatting::size;
 
 /// Every so many backups, one of [`CHECK_PARTS`] parts of the repository is read and verified: all
@@ -144,7 +144,7 @@ fn postponed_for_space(copies: &mut [VolumeCopy<'_>], plans: &[Planned]) -> Opti
         }
     };
 
-    if copies.iter().any(|copy| copy.task.occasion == BackupOccasion::NewVolume) {
+    if copies.iter().any(|copy| is_omitted_for_space(copy, sizes.iter().sum())) {
         let omitted = |copy: &VolumeCopy<'_>| {
             let reason =
                 format!("it gets no early copy, because {} is short of space", copy.task.target);
@@ -165,6 +165,14 @@ fn postponed_for_space(copies: &mut [VolumeCopy<'_>], plans: &[Planned]) -> Opti
         results.push(JobResult { measured_bytes: Some(bytes), ..waiting });
     }
     Some(results)
+}
+
+/// Returns whether this is an early copy that does not ask for the `bytes` which its job needs.
+fn is_omitted_for_space(copy: &VolumeCopy<'_>, bytes: u64) -> bool {
+    let newest = generations::complete(&copy.snapshots).pop().map(|stored| stored.generation);
+    let limit = copy.restic.facts().card_limit.unwrap_or(0);
+    copy.task.occasion == BackupOccasion::NewVolume
+        && !new_volumes::may_ask_for_space(newest.as_ref(), bytes, limit)
 }
 
 fn result(copy: &VolumeCopy<'_>, outcome: Result<String>) -> JobResult {

@@ -13,7 +13,8 @@
 //!
 //! - No generation is deleted for a backup that would not fit afterwards.
 //! - No generation is deleted that a volume needs in order to go back two days.
-//! - No other volume loses its history for the early copies or the last copy of a new volume.
+//! - No other volume loses its history for the early copies or the last copy of a new volume,
+//!   apart from a small copy of its first files.
 //! - A volume whose old generations take little space loses one only for its own backup.
 
 mod notes;

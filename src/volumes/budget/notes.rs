@@ -115,6 +115,12 @@ impl PruningNotes {
         }
     }
 
+    /// Notes that the store has failed to delete a repository, so that no backup keeps waiting for
+    /// its space.
+    pub fn fail_deletion(&mut self, name: &str, now: i64, cause: &str) {
+        self.0.entry(name.to_owned()).or_default().fail(now, cause.to_owned());
+    }
+
     /// Notes the result of a step. `state` is from before that result is recorded.
     pub fn finish(&mut self, state: &VolumeClusterState, result: &JobResult) {
         let job = &result.job;

@@ -161,16 +161,19 @@ impl<'a> Planner<'a> {
         notes: &'a PruningNotes,
         waiting: &[WaitingBackup<'_>],
     ) -> Self {
+        let negligible = card.space.negligible();
         let mut sizes = Vec::new();
         for (name, bytes) in &card.repositories {
-            let is_waiting = waiting.iter().any(|backup| backup.volume.name == *name);
-            let is_relevant = is_waiting || *bytes >= card.space.negligible();
-            if is_relevant && notes.failure(name, state.now).is_none() {
+            if notes.failure(name, state.now).is_none() {
                 sizes.push((name.as_str(), *bytes));
             }
         }
+        let first_day_copies =
+            spare::first_day_copies(state, &card.target, sizes.iter().copied(), negligible);
+
+        let is_waiting = |name: &str| waiting.iter().any(|backup| backup.volume.name == name);
+        sizes.retain(|&(name, bytes)| bytes >= negligible || is_waiting(name));
         let repositories = spare::repositories(state, &card.target, sizes.into_iter());
-        let first_day_copies = spare::first_day_copies(state, &card.target, &card.repositories);
         Self { state, card, notes, first_day_copies, repositories }
     }
 
@@ -201,19 +204,24 @@ impl<'a> Planner<'a> {
         let for_backups = if accepted.is_empty() { 0 } else { self.card.space.lacking(desired) };
         let shortage = for_backups.max(overuse(self.state, self.card));
         if shortage > 0 && !self.first_day_copies.is_empty() {
+            // This orders nothing if the store has yet to delete what an earlier plan has ordered.
             plan.forgotten = self.first_day_copies_for(shortage);
-        } else if shortage > 0
+            return;
+        }
+        if shortage > 0
             && let Some(source) = self.source(&accepted, needed)
         {
             plan.job = self.job(source);
-        } else {
-            for backup in accepted {
-                plan.decide(backup.volume, self.final_decision(backup));
-            }
+            return;
+        }
+
+        for backup in accepted {
+            plan.decide(backup.volume, self.final_decision(backup));
         }
     }
 
-    /// Returns the names of the further first-day copies that have to go to free `shortage` bytes.
+    /// Returns the names of the first-day copies whose deletion still has to be ordered to free
+    /// `shortage` bytes.
     fn first_day_copies_for(&self, shortage: u64) -> Vec<String> {
         let mut names = Vec::new();
         let mut freed = 0;
@@ -271,8 +279,12 @@ impl<'a> Planner<'a> {
             if freeable >= lacking || is_hopeless || !backup.may_take_history {
                 break;
             }
-            let is_own = repository.name == backup.volume.name;
-            match self.freeable(repository, is_own) {
+            let estimate = if repository.name == backup.volume.name {
+                self.excess(repository)
+            } else {
+                self.freeable_for_other(repository, lacking)
+            };
+            match estimate {
                 Some(bytes) => freeable += bytes,
                 None => return Outlook::Unmeasured(repository),
             }
@@ -308,13 +320,15 @@ impl<'a> Planner<'a> {
             && self.excess(repository).is_none_or(|bytes| bytes >= negligible)
     }
 
-    /// Returns the bytes that a repository frees for a backup, or `None` if it has to be measured.
-    fn freeable(&self, repository: &CardRepository<'_>, is_own: bool) -> Option<u64> {
-        if is_own {
-            return self.excess(repository);
-        }
+    /// Returns the bytes that a repository frees for another volume's backup which lacks so many,
+    /// or `None` if it has to be measured.
+    fn freeable_for_other(&self, repository: &CardRepository<'_>, lacking: u64) -> Option<u64> {
         if !self.is_worth_pruning(repository) {
             return Some(0);
+        }
+        // A cautious estimate must not cost a small volume its backups.
+        if lacking < self.card.space.negligible() {
+            return self.excess(repository);
         }
 
         // Another volume must not lose its generations in vain, so this assumes that its packs keep

@@ -111,25 +111,31 @@ impl Refusal<'_> {
                  images, and run {repeat}"
             ));
         }
-        if let Some(other) = self.larger_volume(state) {
-            let label = other.label();
-            steps.push(format!(
-                "or do without copies of {label}: run `{}`, then `k3s-server volume forget \
-                 {label}`, and then {repeat}",
-                other.exclusion_command()
-            ));
-        }
         steps.push(format!(
             "or leave out large directories with `kubectl annotate --overwrite {} \
              {EXCLUDE}=PATHS`, and run {repeat}",
             one_line(&volume.annotated_object)
         ));
         steps.push(format!("or do without a copy of it: `{}`", volume.exclusion_command()));
+
+        if let Some(other) = self.larger_volume(state) {
+            let label = other.label();
+            steps.push(format!(
+                "or do without copies of {label}: run `{}`, then `k3s-server volume forget \
+                 {label}`, which deletes all its copies, and then {repeat}",
+                other.exclusion_command()
+            ));
+        }
         steps
     }
 
     /// Returns the other volume that takes the most, if this backup would fit without its copies.
     fn larger_volume<'a>(&self, state: &'a VolumeClusterState) -> Option<&'a Volume> {
+        // That volume would lose its copies on the second target too.
+        if state.second_target().is_some() {
+            return None;
+        }
+
         let LargestCopy { name, protected_bytes, .. } = self.largest?;
         let is_other = name != self.volume.name && state.gets_new_copies(name);
         if is_other && protected_bytes >= self.lacking { state.volumes.get(name) } else { None }

@@ -1,7 +1,7 @@
 //! Finds the generations on a card that may be deleted for space.
 
 use std::cell::LazyCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use crate::activity::RunningJob;
 use crate::records::{BackupTarget, Repository};
@@ -36,28 +36,48 @@ fn is_intact(name: &str, record: &Repository) -> bool {
     record.unreadable.is_none() && !record.is_damaged() && !has_successor
 }
 
-/// Returns the first-day copies among the repositories of these sizes, in the order of deletion.
+/// Returns the first-day copies that may go, among the repositories of these sizes, in the order of
+/// their deletion.
+///
+/// The most recent ones that take at most `negligible` bytes together stay. They would free next to
+/// nothing, and one may be that of a small app which its owner has deleted by accident.
 pub(super) fn first_day_copies<'a>(
     state: &VolumeClusterState,
     card: &BackupTarget,
-    sizes: &'a BTreeMap<String, u64>,
+    sizes: impl Iterator<Item = (&'a str, u64)>,
+    negligible: u64,
 ) -> Vec<FirstDayCopy<'a>> {
     let being_read = retention::being_read(state);
 
-    let mut copies = Vec::new();
+    let mut found = Vec::new();
     for (name, bytes) in sizes {
         let Some(record) = state.record(name).repository(card) else { continue };
         if new_volumes::was_deleted_on_first_day(state, name)
             && is_intact(name, record)
             && record.is_written()
-            && !being_read.contains(name)
+            && being_read.iter().all(|read| *read != name)
         {
             let is_forgotten = retention::is_wholly_forgotten(state, name, record);
-            copies.push(FirstDayCopy { name, bytes: *bytes, is_forgotten });
+            found.push(FirstDayCopy { name, bytes, is_forgotten });
         }
     }
 
-    copies.sort_by_key(|copy| (!copy.is_forgotten, state.record(copy.name).created_at));
+    // `status` may be offering a copy to the claim that has taken its place.
+    let offered = LazyCell::new(|| retention::offered_for_restore(state));
+    found.sort_by_cached_key(|copy| {
+        (!copy.is_forgotten, offered.contains(copy.name), state.record(copy.name).created_at)
+    });
+
+    let mut copies = Vec::new();
+    let mut spared_bytes = 0;
+    for copy in found.into_iter().rev() {
+        if !copy.is_forgotten && spared_bytes + copy.bytes <= negligible {
+            spared_bytes += copy.bytes;
+        } else {
+            copies.push(copy);
+        }
+    }
+    copies.reverse();
     copies
 }
 

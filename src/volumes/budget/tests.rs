@@ -249,6 +249,11 @@ fn two_days_stay_and_the_backup_that_does_not_fit_beside_them_is_refused() {
     assert!(refusal.message.contains("the copies of a/data take the most"), "{refusal}");
     assert!(refusal.fix.unwrap().contains("`k3s-server volume forget a/data`"));
 
+    fixture.state.policy.as_mut().unwrap().second_target = Some(BackupTarget::S3);
+    fixture = fixture.asking("b", 58);
+    fixture.run();
+    assert!(!fixture.refusal("b").fix.unwrap().contains("volume forget a/data"));
+
     fixture.state.now += 12 * HOUR;
     fixture = fixture.asking("b", 58);
     assert_eq!(fixture.run(), ["a3"]);
@@ -273,6 +278,61 @@ fn claims_that_were_deleted_on_their_first_day_go_before_any_history_and_the_old
     assert_eq!(fixture.run(), ["all of b", "all of c"]);
     fixture = fixture.asking("ledger", 40);
     assert_eq!(fixture.run(), ["all of a", "ledger1"]);
+}
+
+#[test]
+fn small_app_that_was_deleted_on_its_first_day_outlasts_a_large_one_and_the_history_of_a_camera() {
+    let mut fixture = Fixture::new().with("camera", &[10; 8]);
+    for (name, size, age) in [("older", 2, 4), ("passwords", 2, 3), ("model", 10, 1)] {
+        fixture = fixture.with_new(name, size, age).deleted(name);
+    }
+    fixture = fixture.asking("camera", 20);
+
+    assert_eq!(fixture.run(), ["all of older", "all of model", "camera1"]);
+}
+
+#[test]
+fn first_day_copy_that_cannot_be_deleted_does_not_keep_a_backup_waiting() {
+    let mut fixture = Fixture::new().with("a", &[10; 6]).with_new("tried", 30, 1).deleted("tried");
+    fixture.repository("tried").forgotten = Some(["tried1".to_owned()].into());
+    fixture = fixture.asking("a", 10);
+    assert_eq!(fixture.run(), [""; 0]);
+    assert_eq!(fixture.stage("a"), Some(SpaceStage::Waiting));
+
+    for _ in 0..2 {
+        fixture.notes.fail_deletion("tried", fixture.state.now, "EIO");
+    }
+    assert_eq!(fixture.run(), ["a1"]);
+    assert_eq!(fixture.stage("a"), Some(SpaceStage::Granted));
+}
+
+#[test]
+fn small_backup_gets_the_last_old_generation_of_a_camera_that_fills_the_limit() {
+    let mut fixture = Fixture::new().with("camera", &[9, 88]).with("ledger", &[]);
+    fixture = fixture.asking("ledger", 1);
+
+    assert_eq!(fixture.run(), ["camera1"]);
+    assert_eq!(fixture.stage("ledger"), Some(SpaceStage::Granted));
+}
+
+#[test]
+fn empty_first_copy_does_not_take_the_place_of_the_oldest_data() {
+    let mut fixture = Fixture::new().with_recent("a", 30, &[4, 3, 2, 1]).asking("a", 30);
+    fixture.repository("a").generations[0].bytes = 0;
+
+    assert_eq!(fixture.run(), ["a1", "a3"]);
+}
+
+#[test]
+fn only_small_first_files_ask_for_space_before_the_first_scheduled_backup() {
+    let may_ask = |copied: u64, added: u64| {
+        let newest = Generation { bytes: copied, ..Generation::default() };
+        new_volumes::may_ask_for_space(Some(&newest), added, 100 * GB)
+    };
+
+    assert!(may_ask(0, 2 * GB));
+    assert!(!may_ask(0, 4 * GB));
+    assert!(!may_ask(1, 2 * GB));
 }
 
 #[test]

@@ -288,6 +288,18 @@ fn claim_that_a_pod_controls_gets_a_last_copy_unless_it_is_ephemeral() {
 }
 
 #[test]
+fn first_files_of_a_new_volume_are_an_early_copy() {
+    let mut home = Home::new();
+    home.record().repositories[0].generations[0].bytes = 0;
+    let now = home.state.now;
+    home.record().directory_changed_at = now;
+    assert_eq!(home.occasion(), Some(BackupOccasion::Regular));
+
+    home.make_new();
+    assert_eq!(home.occasion(), Some(BackupOccasion::NewVolume));
+}
+
+#[test]
 fn new_volume_is_copied_whenever_its_age_has_doubled_in_its_first_hours() {
     let mut home = Home::new();
     home.make_new();

@@ -14,7 +14,7 @@ use crate::old_copies::{self, OldCopy};
 use crate::records::{BackupPolicy, BackupTarget, FOUND_WITHOUT_VOLUME, Repository};
 use crate::restore::advice;
 use crate::state::{Volume, VolumeClusterState};
-use crate::{choice, last_copy, policy, schedule};
+use crate::{choice, last_copy, new_volumes, policy, schedule};
 use k3s_server_appliance::boards::volume_jobs::unreachable_store_fix;
 use k3s_server_appliance::conditions::formatting::{one_line, to_the_minute};
 use k3s_server_appliance::conditions::{
@@ -215,10 +215,15 @@ fn overview(state: &VolumeClusterState, name: &str, note: Option<&str>) -> Volum
     let repositories: Vec<_> =
         record.repositories.iter().filter(|it| state.has_target(&it.target)).collect();
     let copies: Vec<_> = repositories.iter().filter_map(|it| newest_copy(state, it)).collect();
+    let has_card_copy =
+        repositories.iter().any(|it| it.target.is_card() && !it.generations.is_empty());
 
     let note = match (note, record.expires_at) {
         (Some("deleted"), Some(FOUND_WITHOUT_VOLUME)) => {
             "found without a volume in this cluster; copies kept until `volume forget`".to_owned()
+        }
+        (Some(note), _) if new_volumes::was_deleted_on_first_day(state, name) && has_card_copy => {
+            format!("{note}; a card that needs the space may delete its copies")
         }
         (Some(note), _) if !state.gets_new_copies(name) && !copies.is_empty() => {
             format!("{note}; copies kept until `volume forget`")

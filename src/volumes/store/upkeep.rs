@@ -119,7 +119,14 @@ impl Round<'_> {
             let _writing = service.queue(&storage).writing.lock().await;
             // A backup that still runs must fail, because its base is about to be deleted.
             service.end_session(name, target);
-            blocking(move || storage.destroy(&decision)).await?;
+            let destroyed = blocking(move || storage.destroy(&decision)).await;
+            if let Err(failure) = &destroyed
+                && target.is_card()
+                && new_volumes::was_deleted_on_first_day(state, name)
+            {
+                service.pruning_notes.lock().await.fail_deletion(name, state.now, &failure.message);
+            }
+            destroyed?;
             announce!(
                 EventId::VolumeCopiesDeleted,
                 "{}: deleted the copies of {name} on {target}",

@@ -12,7 +12,7 @@ use crate::protocol::{
 };
 use crate::records::{BackupTarget, Generation, SpaceStage, VolumeDirectory};
 use crate::retention::{DeletableRepository, DeletableSnapshots};
-use crate::{history, jobs, old_copies, schedule};
+use crate::{history, jobs, new_volumes, old_copies, schedule};
 
 /// The most rounds after which the boards must have nothing left to do.
 const ROUNDS_MAX: u32 = 2_000;
@@ -171,7 +171,7 @@ impl Home {
             let new = repository.missing(&pieces);
 
             let shortage = self.shortage(job, task, total(&new));
-            if shortage.is_some() && task.occasion == BackupOccasion::NewVolume {
+            if shortage.is_some_and(|bytes| self.is_omitted_for_space(job, task, bytes)) {
                 result.is_omitted = true;
             } else {
                 result.measured_bytes = shortage;
@@ -188,6 +188,14 @@ impl Home {
         let directory = VolumeDirectory { path: job.path.clone(), past, ..Default::default() };
         result.directories = Some(vec![directory]);
         result
+    }
+
+    fn is_omitted_for_space(&self, job: &VolumeJob, task: &BackupTask, bytes: u64) -> bool {
+        let Some(index) = self.card_of(&task.target) else { return false };
+        let card = &self.cards[index];
+        let newest = card.repositories[&job.volume].generations.last().map(|(newest, _)| newest);
+        task.occasion == BackupOccasion::NewVolume
+            && !new_volumes::may_ask_for_space(newest, bytes, card.space().limit())
     }
 
     /// Returns the space that a backup asks for instead of writing.

@@ -80,6 +80,12 @@ impl Home {
     pub fn check_deletion_for_space(&mut self, card: usize, name: &str) {
         let mut waiting = self.waiting_on(card);
         waiting.retain(|(volume, _)| !self.was_deleted_on_first_day(volume));
+        // The first files of a tried app or a CI run may take history only if they are small.
+        waiting.retain(|(volume, bytes)| {
+            let is_short_lived =
+                matches!(self.apps[*volume].shape, Shape::Workspace | Shape::Tried);
+            !is_short_lived || *bytes < self.cards[card].capacity / 100
+        });
         let is_for_itself = waiting.iter().any(|(volume, _)| *volume == name);
         let wanted: u64 = waiting.iter().map(|(_, bytes)| 2 * bytes).sum();
 
@@ -96,10 +102,10 @@ impl Home {
             format!("the small volume {name} has lost a generation for another")
         });
 
-        let mut stored = self.cards[card].repositories.iter();
-        let has_first_day_copy = stored
-            .any(|(name, repository)| self.is_gone_since_first_day(name) && repository.bytes() > 0);
-        self.check(!has_first_day_copy, || {
+        let stored = self.cards[card].repositories.iter();
+        let first_day_copies = stored.filter(|(name, _)| self.is_gone_since_first_day(name));
+        let first_day_bytes: u64 = first_day_copies.map(|(_, copy)| copy.bytes()).sum();
+        self.check(first_day_bytes <= percent, || {
             format!("{name} has lost a generation beside the copy of a tried app or a CI run")
         });
     }
@@ -111,7 +117,7 @@ impl Home {
     /// Returns the space that a repository could give up beyond doubt.
     fn surplus(&self, capacity: u64, name: &str, repository: &StoredRepository) -> u64 {
         if self.is_gone_since_first_day(name) {
-            return repository.bytes();
+            return if repository.bytes() > capacity / 100 { repository.bytes() } else { 0 };
         }
         if self.apps[name].shape == Shape::Shrinking {
             return 0;
@@ -150,8 +156,9 @@ impl Home {
 
             let fits_in_limit = space.copies - surplus + needed + percent < space.capacity / 3;
             let is_small = self.apps[name].shape == Shape::Small;
-            self.counts.small_refusals +=
-                u64::from(is_small && space.free >= needed + 12 * percent);
+            let is_within_bounds =
+                space.copies <= space.capacity / 3 && space.free >= needed + 12 * percent;
+            self.counts.small_refusals += u64::from(is_small && is_within_bounds);
             let freeable = space.free + surplus;
             self.check(!fits_in_limit || freeable < needed + 12 * percent, || {
                 format!("{target} has refused {name}, although {needed} bytes fit in {space:?} after {surplus} are freed")

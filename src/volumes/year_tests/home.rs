@@ -81,7 +81,7 @@ pub struct Counts {
     pub backups: u64,
     pub deleted_for_space: u64,
     pub refusals: u64,
-    /// The refusals of a small volume for the limit, and not for the free space.
+    /// The refusals of a small volume by a card that is within its limit, and has free space.
     pub small_refusals: u64,
     pub deletions: u64,
     pub last_copies: u64,
