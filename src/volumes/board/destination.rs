@@ -2,23 +2,25 @@
 //!
 //! restic writes into a subdirectory, from a sandbox that has nothing else. The files get their
 //! final names only when all are complete.
+//!
+//! Root works on the directory by its path for minutes. So that path must not lead through a
+//! directory that a pod or another user can change, who could put a link in its place.
 
-use std::cell::{Cell, RefCell};
-use std::fs::{self, DirBuilder};
+use std::cell::RefCell;
+use std::fs::{self, DirBuilder, Metadata, Permissions};
 use std::io::ErrorKind;
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use rustix::fs::{CWD, RenameFlags};
 
-use super::fetch;
+use super::fetch::{self, RESERVE_PERCENT};
 use super::open_generation::OpenGeneration;
 use crate::failure::{Context as _, Result, VolumeFailure};
 use crate::instant::{self, FreeSpace, VOLUME};
 use crate::restore::search::VolumePath;
 use k3s_server_appliance::conditions::formatting::size;
-use k3s_server_base::limits::nearly_full_below;
 
 /// The name of the subdirectory. No copy has such a name at its top.
 const STAGING: &str = ".k3s-server.partial";
@@ -31,27 +33,62 @@ pub(super) struct Destination {
     exists: bool,
 }
 
+/// The bits of a mode that let the group and all others write.
+const GROUP_WRITES: u32 = 0o020;
+const OTHERS_WRITE: u32 = 0o002;
+
+/// The bit of a mode with which only an entry's owner can replace it, as in `/tmp`.
+const STICKY: u32 = 0o1000;
+
+/// Returns whether an id is root's, or that of the operator in this variable of sudo.
+fn is_trusted(id: u32, variable: &str) -> bool {
+    id == 0 || std::env::var(variable).is_ok_and(|text| text == id.to_string())
+}
+
+/// Returns whether only root and the operator can change a directory's entries.
+fn is_private(directory: &Metadata) -> bool {
+    let is_group_harmless =
+        directory.mode() & GROUP_WRITES == 0 || is_trusted(directory.gid(), "SUDO_GID");
+    let can_others_write = directory.mode() & OTHERS_WRITE != 0;
+    is_trusted(directory.uid(), "SUDO_UID") && is_group_harmless && !can_others_write
+}
+
+/// Returns whether nobody else can replace a directory of root or the operator in this parent.
+fn is_safe_parent(parent: &Metadata) -> bool {
+    is_private(parent) || (parent.uid() == 0 && parent.mode() & STICKY != 0)
+}
+
 impl Destination {
-    pub(super) fn check(path: &Path) -> Result<Self> {
-        let action = format!("write to {}", path.display());
+    pub(super) fn check(named: &Path) -> Result<Self> {
+        let action = format!("write to {}", named.display());
         let refusal = |cause: &str| {
-            VolumeFailure::other(format!("cannot {action}: {cause}"))
-                .with_fix("give --into a new or empty directory whose parent exists")
+            VolumeFailure::other(format!("cannot {action}: {cause}")).with_fix(
+                "give --into a new or empty directory, such as one in your home directory or in \
+                 /var/tmp",
+            )
         };
 
-        // A trailing slash would make the next call follow a link.
-        let path: PathBuf = std::path::absolute(path).cannot(&action)?.components().collect();
+        let absolute = std::path::absolute(named).cannot(&action)?;
+        let Some((parent, name)) = absolute.parent().zip(absolute.file_name()) else {
+            return Err(refusal("it has no name of its own"));
+        };
+        let parent = fs::canonicalize(parent)
+            .map_err(|error| refusal(&format!("cannot find its parent: {error}")))?;
+        for ancestor in parent.ancestors() {
+            if !is_safe_parent(&fs::symlink_metadata(ancestor).cannot(&action)?) {
+                return Err(refusal(&format!("other users can change {}", ancestor.display())));
+            }
+        }
+
+        let path = parent.join(name);
         let exists = match fs::symlink_metadata(&path) {
             Ok(found) if found.is_symlink() => return Err(refusal("it is a symbolic link")),
             Ok(found) if !found.is_dir() => return Err(refusal("it is not a directory")),
+            Ok(found) if !is_private(&found) => return Err(refusal("other users can change it")),
             Ok(_) => true,
             Err(error) if error.kind() == ErrorKind::NotFound => false,
             Err(error) => return Err(refusal(&error.to_string())),
         };
-
-        if !exists && !path.parent().is_some_and(Path::is_dir) {
-            return Err(refusal("its parent does not exist"));
-        }
         if exists && let Some(entry) = fs::read_dir(&path).cannot(&action)?.next() {
             let name = entry.cannot(&action)?.file_name();
             return Err(refusal(&format!("it already contains {}", name.display())));
@@ -59,31 +96,35 @@ impl Destination {
         Ok(Self { path, exists })
     }
 
-    /// Restores a path below this directory. A failure leaves the directory as it was found.
+    /// Restores a path below this directory. If restic fails, none of its files stay.
     pub(super) fn fill(
         &self,
         generation: &OpenGeneration<'_>,
         path: &VolumePath,
         print: &mut dyn FnMut(&str),
     ) -> Result<()> {
-        // Only root may enter, because the volume's own parents have kept other users out.
-        let create = |directory: &Path| {
-            let created = DirBuilder::new().mode(0o700).create(directory);
-            created.cannot(format!("create {}", directory.display()))
-        };
-        let staging = self.path.join(STAGING);
-        if !self.exists {
-            create(&self.path)?;
+        // The volume's own parents have kept other users from its files, which may be setuid.
+        let action = format!("write to {}", self.path.display());
+        let create = |directory: &Path| DirBuilder::new().mode(0o700).create(directory);
+        if self.exists {
+            fs::set_permissions(&self.path, Permissions::from_mode(0o700)).cannot(&action)?;
+        } else {
+            create(&self.path).cannot(&action)?;
         }
-        create(&staging)?;
+        let staging = self.path.join(STAGING);
+        create(&staging).cannot(&action)?;
 
         let written = write(generation, path, &staging, print).and_then(|()| self.take(&staging));
-        let removed = instant::remove_tree(&staging);
-        if written.is_err() && !self.exists {
-            // The first failure is the one to report.
-            fs::remove_dir(&self.path).unwrap_or_default();
+        if let Err(failure) = written {
+            // This failure is the one to report, and not one of the cleanup.
+            instant::remove_tree(&staging).unwrap_or_default();
+            if !self.exists {
+                fs::remove_dir(&self.path).unwrap_or_default();
+            }
+            return Err(failure);
         }
-        written.and(removed)?;
+
+        instant::remove_tree(&staging)?;
         fetch::sync(&self.path)
     }
 
@@ -103,32 +144,52 @@ impl Destination {
     }
 }
 
+fn free_bytes(directory: &Path) -> Result<u64> {
+    Ok(FreeSpace::of(directory).cannot("read the free space")?.bytes_above(0))
+}
+
+/// The progress of a restore. restic before 0.16 reports none, but the disk's free space shows it.
+struct Progress<'a> {
+    print: &'a mut dyn FnMut(&str),
+    printed_at: Instant,
+    free_before: u64,
+    total_bytes: u64,
+}
+
+impl Progress<'_> {
+    fn print_if_due(&mut self, staging: &Path) -> Result<()> {
+        if self.printed_at.elapsed() < PROGRESS_EVERY {
+            return Ok(());
+        }
+
+        self.printed_at = Instant::now();
+        let taken = self.free_before.saturating_sub(free_bytes(staging)?);
+        let done = size(taken.min(self.total_bytes));
+        (self.print)(&format!("about {done} of {} written", size(self.total_bytes)));
+        Ok(())
+    }
+}
+
 fn write(
     generation: &OpenGeneration<'_>,
     path: &VolumePath,
     staging: &Path,
     print: &mut dyn FnMut(&str),
 ) -> Result<()> {
-    let free_space = || FreeSpace::of(staging).cannot("read the free space");
-    let before = free_space()?;
-    let reserve = (nearly_full_below(before.capacity) * 100).div_ceil(before.capacity.max(1));
-
     let (selection, needs) = generation.select(path, staging)?;
-    fetch::check_space(staging, needs, reserve).map_err(|failure| {
+    fetch::check_space(staging, needs, RESERVE_PERCENT).map_err(|failure| {
         failure.with_fix("name a smaller path, or a directory on another disk")
     })?;
 
-    let print = RefCell::new(print);
-    let printed_at = Cell::new(Instant::now());
+    let progress = RefCell::new(Progress {
+        print,
+        printed_at: Instant::now(),
+        free_before: free_bytes(staging)?,
+        total_bytes: needs.bytes,
+    });
     let watch = || {
-        if printed_at.get().elapsed() >= PROGRESS_EVERY {
-            printed_at.set(Instant::now());
-            // restic before 0.16 reports no progress, but the disk shows it.
-            let taken = before.bytes_above(0).saturating_sub(free_space()?.bytes_above(0));
-            let done = size(taken.min(needs.bytes));
-            print.borrow_mut()(&format!("about {done} of {} written", size(needs.bytes)));
-        }
-        fetch::check_not_filling(staging, reserve)
+        progress.borrow_mut().print_if_due(staging)?;
+        fetch::check_not_filling(staging, RESERVE_PERCENT)
     };
     fetch::restore_snapshots(generation.restic, &generation.stored, &selection, staging, &watch)
 }

@@ -164,7 +164,7 @@ fn numeric_tag(snapshot: Option<&ResticSnapshot>, name: &str) -> Option<u64> {
 pub(super) fn check_not_filling(staging: &Path, reserve: u64) -> Result<()> {
     let free = FreeSpace::of(staging).cannot("read the free space")?;
     if reserve > 0 && free.bytes_above(reserve / 2) == 0 {
-        return Err(VolumeFailure::other("the restore was stopped before it filled the card"));
+        return Err(VolumeFailure::other("the restore was stopped before it filled the disk"));
     }
     Ok(())
 }
@@ -223,7 +223,7 @@ pub(super) fn check_space(directory: &Path, needs: Needs, reserve: u64) -> Resul
         _ => return Ok(()),
     };
     Err(VolumeFailure::other(format!(
-        "the restore needs {needed}, but only {usable} can be used without filling the card"
+        "the restore needs {needed}, but only {usable} can be used without filling the disk"
     )))
 }
 
