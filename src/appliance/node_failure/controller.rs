@@ -213,7 +213,7 @@ impl NodeFailureController {
         let reports = self.boards.all();
         let mut servers =
             join_all(reports.iter().map(|report| self.with_reachability(server(report)))).await;
-        let probes = self.prober.set_targets(probe_targets(&nodes, &servers));
+        let probes = self.prober.set_targets(probe_targets(&nodes, &servers, &reports));
         for server in servers.iter_mut().filter(|server| !server.has_reported) {
             server.reachability = probes.get(server.node()).copied().unwrap_or_default();
         }
@@ -298,6 +298,7 @@ fn has_k3s(servers: &[MemberState]) -> bool {
 fn probe_targets(
     nodes: &[(Arc<NodeObject>, i64)],
     servers: &[MemberState],
+    reports: &[ReportedBoard],
 ) -> BTreeMap<String, ProbeTarget> {
     let mut targets = BTreeMap::new();
     if !has_k3s(servers) {
@@ -305,6 +306,7 @@ fn probe_targets(
     }
 
     let shared = shared_addresses(nodes);
+    let other_routers = compare_routers(reports);
     let mut addresses_left = PROBED_ADDRESSES_MAX;
     for (node, kubelet) in nodes {
         let server = server_of(servers, &node.metadata.name);
@@ -313,6 +315,12 @@ fn probe_targets(
         }
 
         let Some(primary) = node.address() else { continue };
+        let has_other_router = other_routers.get(&node.metadata.name).copied();
+        if has_other_router == Some(true) && shared.contains(&primary) {
+            // The probes would reach the Node that has the same address at this site.
+            continue;
+        }
+
         let others = node
             .addresses()
             .into_iter()
@@ -325,11 +333,34 @@ fn probe_targets(
         }
         addresses_left -= addresses.len();
 
-        let target = ProbeTarget { addresses, kubelet: *kubelet, is_server: server.is_some() };
+        let target = ProbeTarget {
+            addresses,
+            kubelet: *kubelet,
+            is_server: server.is_some(),
+            has_other_router,
+        };
         targets.insert(node.metadata.name.clone(), target);
     }
 
     targets
+}
+
+/// Returns for each Node whose board reports its router whether this server has another one.
+fn compare_routers(reports: &[ReportedBoard]) -> BTreeMap<String, bool> {
+    let view = RolloutView::shared(reports);
+    let own = reports.iter().find(|board| board.is_own);
+    let own_router = own.and_then(|own| view.state(&own.member.name)?.router.as_ref());
+
+    let mut compared = BTreeMap::new();
+    let Some(own_router) = own_router else { return compared };
+    for state in view.boards.iter().filter_map(|board| board.state.as_ref()) {
+        if let Some(node) = &state.facts.node
+            && let Some(router) = &state.router
+        {
+            compared.insert(node.as_str().to_owned(), router != own_router);
+        }
+    }
+    compared
 }
 
 /// Returns the addresses that several Nodes have, such as that of their router. They identify no

@@ -17,7 +17,7 @@ use k3s_server_raft::majority;
 /// The time for which a board must be unreachable, while others respond, to be confirmed down. This
 /// ends 8 s after its last report. A cable that was out for 5 s is back by then, and so is the
 /// slowest port of a restarted switch.
-const CONFIRM_AFTER: Duration = silence::OFF.saturating_sub(silence::REACHABLE);
+pub(super) const CONFIRM_AFTER: Duration = silence::OFF.saturating_sub(silence::REACHABLE);
 
 /// The time for which a board must be unreachable before its pods are deleted, which cannot be
 /// undone. A running kubelet renews its lease within this time.

@@ -7,6 +7,10 @@
 //!
 //! Neither counts once the kubelet has renewed its lease meanwhile. A firewall then drops the
 //! probes, or the board is at another site that has the same private network as this one.
+//!
+//! In the second case, a phone may have the board's address at times. The failures of an address
+//! are therefore ignored if renewals have refuted them repeatedly, or if it lies in this server's
+//! network although its board has another router. That ends when a kubelet accepts a connection.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -20,7 +24,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::decision::Reachability;
+use super::decision::{CONFIRM_AFTER, Reachability};
 use crate::boards::neighbours::ArpTable;
 use k3s_server_base::env::Clock;
 use k3s_server_base::limits::ROUND_TRIP_MAX;
@@ -36,15 +40,25 @@ const FALLBACK_DELAY: Duration = Duration::from_millis(350);
 /// The peer port is tried first. Nothing listens there on a worker, so the probe is not logged.
 const FIRST_PORTS: [u16; 1] = [2380];
 
+const KUBELET_PORT: u16 = 10250;
+
 /// The ports of the kubelet and the API server, which a firewall for K3s leaves open.
-const FALLBACK_PORTS: [u16; 2] = [10250, 6443];
+const FALLBACK_PORTS: [u16; 2] = [KUBELET_PORT, 6443];
 
 /// The most addresses that are probed because they have a worker's MAC address.
 const ALIASES_MAX: usize = 4;
 
-/// The number of failed ARP lookups that are ignored for an address that has never resolved. The
-/// failure is then confirmed only after the next renewal of a kubelet at another site.
+/// The longest time between two renewals of a kubelet's lease, including the wait for the card.
+const RENEWAL_INTERVAL_MAX: Duration = Duration::from_secs(12);
+
+/// The number of failed ARP lookups that are ignored for an address that has never resolved. A
+/// kubelet at another site then renews its lease before its board could be confirmed down.
 const IGNORED_FIRST_LOOKUPS: u32 = 4;
+
+const _: () = assert!(
+    PROBE_INTERVAL.saturating_mul(IGNORED_FIRST_LOOKUPS).saturating_add(CONFIRM_AFTER).as_millis()
+        > RENEWAL_INTERVAL_MAX.as_millis()
+);
 
 /// The number of refuted failures after which a kind of check no longer counts for an address. One
 /// may be a fault that was repaired. Several mean that another device has the address at times.
@@ -59,6 +73,8 @@ pub(super) struct ProbeTarget {
     pub(super) kubelet: i64,
     /// Whether the board is a server, whose peer port is expected to be open.
     pub(super) is_server: bool,
+    /// Whether the board has another router than this server, if both have reported theirs.
+    pub(super) has_other_router: Option<bool>,
 }
 
 /// The history of one kind of check, which tells whether its failure shows that the board is down.
@@ -75,8 +91,10 @@ struct CheckFailure {
     checks: u32,
     /// The revision of the kubelet's lease at the last check.
     kubelet: i64,
-    /// The number of times that this revision has changed.
-    renewals: u32,
+    /// Whether the kubelet has renewed its lease since the first of these checks.
+    has_renewal: bool,
+    /// Whether this failure has been counted as refuted.
+    is_refuted: bool,
 }
 
 impl CheckHistory {
@@ -85,30 +103,27 @@ impl CheckHistory {
     }
 
     fn record_failure(&mut self, kubelet: i64) {
-        let failure = self.failure.get_or_insert(CheckFailure { checks: 0, kubelet, renewals: 0 });
+        let first = CheckFailure { checks: 0, kubelet, has_renewal: false, is_refuted: false };
+        let failure = self.failure.get_or_insert(first);
         failure.checks = failure.checks.saturating_add(1);
         if failure.kubelet == kubelet {
             return;
         }
 
         failure.kubelet = kubelet;
-        failure.renewals = failure.renewals.saturating_add(1);
-        // A single renewal may have been under way when the board failed, or when it returned.
-        if failure.renewals == 2 {
+        failure.has_renewal = true;
+        // A renewal that the second check sees may have been under way when the board failed.
+        if failure.checks > 2 && !failure.is_refuted {
+            failure.is_refuted = true;
             self.refutations = self.refutations.saturating_add(1);
         }
     }
 
     /// Returns the number of failed checks in a row that show that the board is down.
     const fn conclusive_failures(&self) -> u32 {
-        match self.failure {
-            Some(CheckFailure { checks, renewals: 0, .. })
-                if self.refutations < REFUTATIONS_MAX =>
-            {
-                checks
-            }
-            Some(_) | None => 0,
-        }
+        let Some(failure) = self.failure else { return 0 };
+        let is_unreliable = self.refutations >= REFUTATIONS_MAX;
+        if failure.has_renewal || is_unreliable { 0 } else { failure.checks }
     }
 }
 
@@ -120,6 +135,10 @@ struct ProbeState {
     connections: CheckHistory,
     /// The ARP lookups of the primary address.
     lookups: CheckHistory,
+    /// The last known value of [`ProbeTarget::has_other_router`].
+    has_other_router: bool,
+    /// Whether the primary address has accepted a connection at the kubelet's port.
+    has_reached_kubelet: bool,
     /// The MAC address that the primary address had when it last resolved.
     mac: Option<String>,
     /// Other IP addresses with that MAC address. A worker that gets a new address from DHCP appears
@@ -135,14 +154,39 @@ impl ProbeState {
             target,
             connections: CheckHistory::default(),
             lookups: CheckHistory::default(),
+            has_other_router: false,
+            has_reached_kubelet: false,
             mac: None,
             aliases: Vec::new(),
             reachability: Reachability::Unknown,
         }
     }
 
+    /// Returns whether the primary address is in this server's network, while the board seems to be
+    /// at another site.
+    const fn may_be_of_another_device(&self) -> bool {
+        let is_in_local_network = self.mac.is_some() || self.lookups.failure.is_some();
+        is_in_local_network && self.has_other_router && !self.has_reached_kubelet
+    }
+
+    /// Returns whether the kubelet's port is to show that the responding device is the board. It is
+    /// not tried without a reason, because the kubelet logs each such connection.
+    fn needs_kubelet_check(&self) -> bool {
+        let was_refuted = self.connections.refutations > 0 || self.lookups.refutations > 0;
+        self.reachability == Reachability::Responding
+            && (was_refuted || self.may_be_of_another_device())
+    }
+
+    /// Records that a kubelet has accepted a connection, so that failures count again.
+    const fn record_kubelet(&mut self) {
+        self.has_reached_kubelet = true;
+        self.connections.refutations = 0;
+        self.lookups.refutations = 0;
+    }
+
     fn record(&mut self, has_responded: bool, arp: &ArpTable) {
-        let ProbeTarget { addresses, kubelet, is_server } = &self.target;
+        let ProbeTarget { addresses, kubelet, is_server, has_other_router } = &self.target;
+        self.has_other_router = has_other_router.unwrap_or(self.has_other_router);
 
         // The kernel may have dropped the entry, which is neither a success nor a failure.
         let is_unresolved = arp.is_unresolved(addresses[0]);
@@ -178,7 +222,8 @@ impl ProbeState {
         let has_stopped_responding =
             self.responds_when_up && self.connections.conclusive_failures() > 0;
 
-        let is_down = has_left_network || has_stopped_responding;
+        let is_down =
+            (has_left_network || has_stopped_responding) && !self.may_be_of_another_device();
         self.reachability = if is_down { Reachability::Down } else { Reachability::Unknown };
     }
 }
@@ -213,25 +258,49 @@ impl Prober {
         loop {
             let interval = clock.sleep(k3s_server_base::task_health::align_to_tick(PROBE_INTERVAL));
             let probed = self.states().clone();
-            let results = join_all(probed.values().map(|state| async {
-                responds(&state.target.addresses).await || responds(&state.aliases).await
-            }))
-            .await;
+            let results = join_all(probed.values().map(probe)).await;
 
             if !probed.is_empty() {
                 let arp = ArpTable::read();
                 let mut states = self.states();
-                for ((name, old), has_responded) in probed.iter().zip(results) {
+                for ((name, old), result) in probed.iter().zip(results) {
                     if let Some(state) = states.get_mut(name)
                         && state.target.addresses == old.target.addresses
                     {
-                        state.record(has_responded, &arp);
+                        if result == ProbeResult::KubeletAccepted {
+                            state.record_kubelet();
+                        }
+                        state.record(result != ProbeResult::NoResponse, &arp);
                     }
                 }
             }
 
             interval.await;
         }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ProbeResult {
+    NoResponse,
+    Responded,
+    /// The board has responded, and its primary address has a kubelet.
+    KubeletAccepted,
+}
+
+async fn probe(state: &ProbeState) -> ProbeResult {
+    if !responds(&state.target.addresses).await && !responds(&state.aliases).await {
+        return ProbeResult::NoResponse;
+    }
+    if !state.needs_kubelet_check() {
+        return ProbeResult::Responded;
+    }
+
+    // A port that drops the attempt must not delay the next probe of the other boards.
+    let connection = TcpStream::connect((state.target.addresses[0], KUBELET_PORT));
+    match timeout(FALLBACK_DELAY, connection).await {
+        Ok(Ok(_stream)) => ProbeResult::KubeletAccepted,
+        Ok(Err(_)) | Err(_) => ProbeResult::Responded,
     }
 }
 
@@ -270,6 +339,7 @@ mod tests {
             addresses: vec![[10, 0, 0, 4].into()],
             kubelet: 1,
             is_server,
+            has_other_router: None,
         })
     }
 
@@ -316,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn worker_at_another_site_with_the_same_network_is_never_confirmed_down() {
+    fn failed_lookups_no_longer_count_once_the_kubelet_has_renewed_its_lease() {
         let mut worker = board(false);
 
         // One probe is too few for a confirmation.
@@ -357,6 +427,57 @@ mod tests {
             probe_during_renewals(&mut worker, true, RESOLVED);
             assert_eq!(probe_during_renewals(&mut worker, false, UNRESOLVED), expected);
         }
+    }
+
+    #[test]
+    fn short_absences_of_a_phone_are_learned_too() {
+        let mut worker = board(false);
+        let resolved = ArpTable::parse(&[HEADER, RESOLVED].concat());
+
+        for expected in [5, 5, 0, 0] {
+            worker.record(true, &resolved);
+            assert_eq!(probe_for_ten_seconds(&mut worker, false, RESOLVED), expected);
+            worker.target.kubelet += 1;
+            worker.record(false, &resolved);
+        }
+    }
+
+    #[test]
+    fn phone_never_misleads_about_a_worker_that_has_reported_another_router() {
+        let mut worker = board(false);
+        worker.target.has_other_router = Some(true);
+        probe_during_renewals(&mut worker, true, RESOLVED);
+
+        // The worker's reports may be missing too.
+        worker.target.has_other_router = None;
+        assert_eq!(probe_for_ten_seconds(&mut worker, false, RESOLVED), 0);
+        assert_eq!(probe_for_ten_seconds(&mut worker, false, UNRESOLVED), 0);
+    }
+
+    #[test]
+    fn timeouts_count_for_a_worker_behind_another_router_that_has_a_routed_address() {
+        let mut worker = board(false);
+        worker.target.has_other_router = Some(true);
+        probe_during_renewals(&mut worker, true, OTHER);
+
+        assert!(!worker.needs_kubelet_check());
+        assert_eq!(probe_for_ten_seconds(&mut worker, false, OTHER), 5);
+    }
+
+    #[test]
+    fn failures_count_again_once_a_kubelet_has_accepted_a_connection() {
+        let mut worker = board(false);
+        worker.target.has_other_router = Some(true);
+        for _ in 0..REFUTATIONS_MAX {
+            probe_during_renewals(&mut worker, false, UNRESOLVED);
+            probe_during_renewals(&mut worker, true, RESOLVED);
+        }
+
+        assert!(worker.needs_kubelet_check());
+        worker.record_kubelet();
+
+        assert!(!worker.needs_kubelet_check());
+        assert_eq!(probe_for_ten_seconds(&mut worker, false, UNRESOLVED), 5);
     }
 
     #[test]

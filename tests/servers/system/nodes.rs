@@ -87,7 +87,13 @@ pub fn register_worker(server: &Host, name: &str, address: &str) {
     let hint = field(12, &[&text(1, "k3s.io/internal-ip"), &text(2, address)]);
     let status = field(3, &[&field(5, &[&text(1, "InternalIP"), &text(2, address)])]);
     let metadata = field(1, &[&text(1, name), &hint]);
-    store(server, &format!("/registry/minions/{name}"), &[&metadata, &status]);
+    store(server, &format!("/registry/minions/{name}"), &[&metadata, &field(2, &[]), &status]);
+}
+
+/// Renews the lease of a Node's kubelet.
+pub fn renew_lease(server: &Host, node: &str) {
+    let spec = field(2, &[&text(1, node)]);
+    store(server, &format!("/registry/leases/kube-node-lease/{node}"), &[&spec]);
 }
 
 fn move_to(host: &Host, address: &str) {

@@ -1,4 +1,4 @@
-//! Boards at another site, or behind a VPN. Every host has `tailscale0`, which is a second
+//! Boards at another site, or behind a VPN. The VPN is `tailscale0`, a second
 //! interface on the lab's switch with an address of 100.64.0.0/24.
 
 use crate::support::events::assert_mentions;
@@ -6,7 +6,7 @@ use crate::support::fixes::quoted;
 use crate::system::host::{Host, UNIT, until};
 use crate::system::k3s::{K3S, TOKEN, boot, ready};
 use crate::system::lab::Lab;
-use crate::system::nodes::{register_worker, store_volume};
+use crate::system::nodes::{register_worker, renew_lease, store_volume};
 use crate::system::scenario::CONFIG;
 
 const AGENT: &str = "k3s-agent.service";
@@ -45,7 +45,32 @@ fn apply_node_ip(server: &Host, fix: &str) {
 }
 
 #[test]
-fn worker_that_reaches_no_volume_store_is_reported_with_the_address_and_a_fix_that_works() {
+fn node_whose_address_never_resolves_is_tainted_only_if_its_kubelet_has_never_renewed_its_lease() {
+    let lab = boot(1);
+    let server = &lab.hosts[0];
+    let is_tainted = |node: &str| {
+        server.value(&format!("/registry/minions/{node}")).contains("board.k3s-server.io/off")
+    };
+    start(server, "cluster-init: true\n");
+    ready(server, K3S);
+    // A single server concludes nothing unless another Node responds. This address is the switch's.
+    register_worker(server, "near", "10.88.0.254");
+
+    register_worker(server, "distant", "10.88.0.77");
+    register_worker(server, "dead", "10.88.0.78");
+    until("the Node without renewals is tainted", || {
+        renew_lease(server, "distant");
+        is_tainted("dead")
+    });
+
+    // The confirmation of another dead Node takes longer than a kubelet's pause between renewals.
+    register_worker(server, "dead-too", "10.88.0.79");
+    until("the second one is tainted", || is_tainted("dead-too"));
+    assert!(!is_tainted("distant"), "{}", server.journal());
+}
+
+#[test]
+fn worker_that_reaches_no_volume_store_is_reported_until_the_server_has_its_vpn_address() {
     const FAILED: &str = "volume-backup-failed";
     let lab = server_and_another_host();
     let [server, worker] = &lab.hosts[..] else { unreachable!("two hosts") };
@@ -71,6 +96,10 @@ fn worker_that_reaches_no_volume_store_is_reported_with_the_address_and_a_fix_th
     worker.run(&["systemctl", "restart", "k3s-server-volume-agent"]);
     until("the agent reaches the store", || {
         worker.command(&["test", "-e", "/run/k3s-server-turn/unreachable-stores"]).0 != 0
+    });
+    until("the condition ends", || {
+        let status = server.status();
+        status.serves && status.condition(FAILED).is_none_or(|it| !it.remedy.contains("node-ip"))
     });
 }
 
