@@ -379,16 +379,19 @@ impl AddressElection {
     /// a switch with port isolation would otherwise get two holders in one network.
     fn review_announcements(&mut self, now: Instant, view: &ElectionView) {
         let lacks_claims = self.report.fitness != HolderFitness::Unfit && self.claims.is_empty();
-        let holder = view.near().find(|other| other.report.holds);
-
-        self.silent_holder = match (holder, self.silent_holder) {
-            _ if !lacks_claims => None,
-            (Some(holder), Some((id, since))) if id == holder.id => Some((id, since)),
-            (Some(holder), _) => Some((holder.id, now)),
-            (None, _) => None,
+        let holder = if lacks_claims { view.near().find(|other| other.report.holds) } else { None };
+        let Some(holder) = holder else {
+            self.silent_holder = None;
+            self.report.is_isolated_from_holder = false;
+            return;
         };
-        self.report.is_isolated_from_holder =
-            self.silent_holder.is_some_and(|(_, since)| now >= since + ISOLATED_AFTER);
+
+        let since = match self.silent_holder {
+            Some((id, since)) if id == holder.id => since,
+            Some(_) | None => now,
+        };
+        self.silent_holder = Some((holder.id, since));
+        self.report.is_isolated_from_holder = now >= since + ISOLATED_AFTER;
     }
 
     fn has_better_candidate(&self, now: Instant) -> bool {

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::net::Ipv4Addr;
 
-use super::election::{AddressReport, HolderFitness, SILENCE};
+use super::election::{AddressReport, SILENCE};
 use super::protocol::{AddressObstacle, MacAddress};
 use crate::boards::ReportedBoard;
 
@@ -20,8 +20,9 @@ pub struct AddressOverview {
     pub obstacles: Vec<(String, AddressObstacle)>,
     /// The servers that could hold the address, and get none of the holder's announcements.
     pub isolated: Vec<String>,
-    /// The number of servers that hold the address or could do so.
-    pub candidates: usize,
+    /// The number of servers that are not known to be outside the address's network. It includes
+    /// unreachable ones, so that it stays the same during a reboot.
+    pub servers_in_network: usize,
 }
 
 impl AddressOverview {
@@ -42,7 +43,7 @@ impl AddressOverview {
             conflict: None,
             obstacles: Vec::new(),
             isolated: Vec::new(),
-            candidates: 0,
+            servers_in_network: boards.iter().filter(|board| !is_outside(board)).count(),
         };
         for board in boards.iter().filter(|board| board.silent_for < SILENCE) {
             let report = board.section::<AddressReport>();
@@ -55,9 +56,6 @@ impl AddressOverview {
                 overview.holder = Some(name.clone());
             } else if report.is_isolated_from_holder {
                 overview.isolated.push(name.clone());
-            }
-            if report.fitness != HolderFitness::Unfit {
-                overview.candidates += 1;
             }
             overview.conflict = overview.conflict.or(report.conflict);
             if let Some(obstacle) = report.obstacle {
@@ -82,6 +80,12 @@ impl AddressOverview {
             self.isolated.join(" and ")
         ))
     }
+}
+
+/// Returns whether a server has last reported that the address is in none of its networks.
+fn is_outside(board: &ReportedBoard) -> bool {
+    let obstacle = board.section::<AddressReport>().and_then(|report| report.obstacle);
+    matches!(obstacle, Some(AddressObstacle::Outside(_)))
 }
 
 impl fmt::Display for AddressOverview {

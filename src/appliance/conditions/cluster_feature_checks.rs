@@ -26,6 +26,11 @@ const OBSTACLE_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// needs to boot after a power cut, or to connect to another server.
 const WORKER_WARNING_AFTER: Duration = Duration::from_mins(3);
 
+/// The fix for a server outside the network in which two others can hold the cluster address.
+const OTHER_NETWORK_FIX: &str = "if this server is at another site, do nothing: the others hold \
+    the address\n\
+    or else connect it to the network of the others";
+
 /// The state of the cluster address, rollout, workers and certificates, according to the reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterOverview {
@@ -151,10 +156,12 @@ fn address(seen: &cluster_address::AddressOverview) -> Vec<Finding> {
 
     for (name, obstacle) in &seen.obstacles {
         let sentence = format!("{name} cannot hold the cluster address: {address} {obstacle}");
-        let finding = Finding::new(Kind::AddressUnusable, one_line(&sentence), obstacle.fix());
         // A server at another site is no fault while the address can move between two others.
-        let is_harmless = matches!(obstacle, AddressObstacle::Outside(_)) && seen.candidates >= 2;
+        let is_harmless =
+            matches!(obstacle, AddressObstacle::Outside(_)) && seen.servers_in_network >= 2;
         let severity = if is_harmless { Severity::Notice } else { Severity::Warning };
+        let fix = if is_harmless { OTHER_NETWORK_FIX } else { obstacle.fix() };
+        let finding = Finding::new(Kind::AddressUnusable, one_line(&sentence), fix);
         findings.push(Finding {
             board: Some(one_line(name)),
             grace_period: OBSTACLE_GRACE_PERIOD,
@@ -272,7 +279,8 @@ mod tests {
             ..candidate()
         };
         let holder = AddressReport { holds: true, ..candidate() };
-        let boards = [board(1).with(&outside), board(2).with(&holder), board(3).with(&candidate())];
+        // The third server is rebooting.
+        let boards = [board(1).with(&outside), board(2).with(&holder), board(3)];
 
         assert!(matches!(&found(&boards)[..], [only] if only.starts_with("notice: pi-1 ")));
         assert!(matches!(&found(&boards[..2])[..], [only] if only.starts_with("warning: pi-1 ")));
