@@ -176,18 +176,24 @@ impl Outage {
     /// Returns the fix to suggest to the operator of the running server `name`. The safest
     /// choice comes first.
     pub fn fix(&self, name: &str) -> String {
+        let changed_addresses = |whose: &str| {
+            format!(
+                "or, if {whose} addresses have changed, set `server: https://ADDRESS:6443` in \
+                 /etc/k3s/config.yaml on {name} to the current address of one of them, and run \
+                 `systemctl restart k3s-server` there"
+            )
+        };
+
         if let Some(address) = self.missing_address {
             return fix_steps::numbered([
                 format!(
-                    "no interface of {name} has its address {address}: check its network cable"
+                    "no interface of {name} has its address {address}: check its network cable, \
+                     and correct `node-ip` if its configuration has that key"
                 ),
                 "or, if that is the address of a VPN, start the VPN and renew its key if that has \
                  expired; `tailscale status` shows this for Tailscale"
                     .to_owned(),
-                format!(
-                    "or, if the address has changed, correct `node-ip` in /etc/k3s/config.yaml on \
-                     {name}, and run `systemctl restart k3s-server` there"
-                ),
+                changed_addresses("the other servers'"),
             ]);
         }
         if self.missing() == 0 {
@@ -200,11 +206,7 @@ impl Outage {
         let servers = if names.is_empty() { "the other servers" } else { &names.join(" and ") };
         fix_steps::numbered([
             format!("start {servers}, and check that port 2380 is reachable between the servers"),
-            format!(
-                "or, if their addresses have changed, set `server: https://ADDRESS:6443` in \
-                 /etc/k3s/config.yaml on {name} to the current address of one of them, and run \
-                 `systemctl restart k3s-server` there"
-            ),
+            changed_addresses("their"),
             format!(
                 "or, if the other servers are permanently lost, stop k3s-server on {name}, remove \
                  `server` from the configuration file, run \
@@ -351,7 +353,7 @@ mod tests {
         let fix = outage.fix("pi-1");
 
         assert!(fix.contains("203.0.113.255") && fix.contains("VPN"), "{fix}");
-        assert!(!fix.contains("--cluster-reset"), "{fix}");
+        assert!(fix.contains("`server: ") && !fix.contains("--cluster-reset"), "{fix}");
     }
 
     #[test]

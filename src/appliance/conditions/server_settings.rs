@@ -235,7 +235,8 @@ fn changed_token() -> Finding {
 
 fn refused_server(Refusal { name, address, reason, fix, .. }: Refusal) -> Finding {
     let address = address.map(|it| format!(" ({it})")).unwrap_or_default();
-    let sentence = one_line(&format!("The server {name}{address} was refused, because {reason}"));
+    let sentence =
+        one_line(&format!("The server {name}{address} cannot take part, because {reason}"));
     Finding::new(Kind::ServerRefused, sentence, &one_line(&fix)).on(&one_line(&name))
 }
 

@@ -65,8 +65,8 @@ fn describe_distant_boards(boards: &BoardList) -> Option<String> {
         return None;
     }
     Some(format!(
-        "boards behind another router power off too, and stay off until somebody switches them on \
-         there: {}",
+        "these boards have another router and may be at another site, where somebody has to switch \
+         them on again: {}",
         distant.join(", ")
     ))
 }

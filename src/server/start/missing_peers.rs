@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::server::context::ProcessContext;
 use k3s_server_appliance::boards::config_report::Refusal;
@@ -34,6 +34,10 @@ const REPORT_DELAY: Duration = Duration::from_secs(10);
 
 /// The interval at which the peers' reachability is checked.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The interval at which a new server tells the cluster again that it waits. The receiver keeps
+/// that only in memory, and each report costs it a check of the token.
+const REFUSAL_INTERVAL: Duration = Duration::from_mins(5);
 
 /// The voters that a starting server may be waiting for, and its connections to them.
 pub(crate) struct MissingPeers {
@@ -106,6 +110,7 @@ impl MissingPeers {
             status: String::new(),
             logged_split: None,
             logged_peers: None,
+            refusal_sent_at: None,
         };
         let condition_view = context.condition_view.show(ConditionView::Unknown);
 
@@ -180,6 +185,8 @@ struct WaitReporter<'a> {
     logged_split: Option<String>,
     /// The unreachable peers at the last message about the quorum.
     logged_peers: Option<BTreeSet<NodeId>>,
+    /// The time of the last report to the cluster, while there are unreachable contacts.
+    refusal_sent_at: Option<Instant>,
 }
 
 impl WaitReporter<'_> {
@@ -205,21 +212,31 @@ impl WaitReporter<'_> {
 
     /// Reports the servers that a new one cannot reach, although one of them has let it join.
     async fn report_unreachable_contacts(&mut self, contacts: &[String], config: &Config) {
-        let reason = format!("it cannot reach {}", contacts.join(", "));
-        let sentence = format!("this server waits to join, because {reason}");
-        if contacts.is_empty() || self.status == sentence {
+        if contacts.is_empty() {
+            if self.refusal_sent_at.take().is_some() {
+                self.set_status("waiting for the other servers to admit this one".to_owned());
+            }
             return;
         }
 
+        let reason = format!("it cannot reach {}", contacts.join(", "));
+        let sentence = format!("this server waits to join, because {reason}");
         let fix = format!(
             "start those servers, and open that port in their firewalls; or, if the new server is \
              in another network, {NODE_IP_FIX}"
         );
-        tracing::warn!("{sentence}; {fix}");
-        self.context.notifier.status(&sentence);
-        self.context.phases.set(StartupPhase::Meeting, format!("{sentence}; fix: {fix}"));
-        self.status = sentence;
+        if self.status != sentence {
+            tracing::warn!("{sentence}; {fix}");
+            self.context.notifier.status(&sentence);
+            self.context.phases.set(StartupPhase::Meeting, format!("{sentence}; fix: {fix}"));
+            self.status = sentence;
+        }
 
+        let now = self.context.env.clock.now();
+        if self.refusal_sent_at.is_some_and(|at| now < at + REFUSAL_INTERVAL) {
+            return;
+        }
+        self.refusal_sent_at = Some(now);
         let refusal = Refusal { reason, fix, ..Refusal::default() };
         Box::pin(refusal::report(config, &self.context.env, refusal)).await;
     }

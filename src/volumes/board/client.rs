@@ -106,16 +106,18 @@ fn find_store(
     hash: &str,
     unreachable: &UnreachableStores,
 ) -> Result<(SocketAddr, Vec<u8>)> {
-    let found = any_store(stores, |store| {
-        let downloaded = download_authority(store, hash);
-        if downloaded.is_err()
-            && stores.last() == Some(&store)
-            && let Err(error) = unreachable.publish(stores)
-        {
+    let download = |store: SocketAddr| -> Result<(SocketAddr, Vec<u8>)> {
+        Ok((store, download_authority(store, hash)?))
+    };
+
+    let found = if let Some(found) = stores.iter().find_map(|store| download(*store).ok()) {
+        found
+    } else {
+        if let Err(error) = unreachable.publish(stores) {
             tracing::debug!(%error, "cannot tell the daemon that no store responds");
         }
-        Ok((store, downloaded?))
-    })?;
+        any_store(stores, download)?
+    };
 
     if let Err(error) = unreachable.withdraw() {
         tracing::warn!(%error, "cannot tell the daemon that a store responds again");
