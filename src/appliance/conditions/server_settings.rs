@@ -187,7 +187,8 @@ fn own_token_of_k3s(servers: &BTreeMap<&str, ServerSettings>) -> Option<Finding>
     // K3s accepts the token in its file only after a restart.
     let fix = format!(
         "save a new token as FILE on {name}, and keep a copy; run `systemctl restart k3s && \
-         k3s-server token rotate --new-token-file FILE` there as root, and then save a new backup"
+         k3s-server token rotate --new-token-file FILE && k3s-server etcd-snapshot save` there \
+         as root"
     );
     Some(Finding::new(Kind::TokenOutdated, sentence, &fix).on(&name))
 }
