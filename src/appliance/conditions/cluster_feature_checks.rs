@@ -26,11 +26,6 @@ const OBSTACLE_GRACE_PERIOD: Duration = Duration::from_secs(30);
 /// needs to boot after a power cut, or to connect to another server.
 const WORKER_WARNING_AFTER: Duration = Duration::from_mins(3);
 
-/// The fix for a server outside the network in which two others can hold the cluster address.
-const OTHER_NETWORK_FIX: &str = "if this server is at another site, do nothing: the others hold \
-    the address\n\
-    or else connect it to the network of the others";
-
 /// The state of the cluster address, rollout, workers and certificates, according to the reports.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterOverview {
@@ -160,7 +155,15 @@ fn address(seen: &cluster_address::AddressOverview) -> Vec<Finding> {
         let is_harmless =
             matches!(obstacle, AddressObstacle::Outside(_)) && seen.servers_in_network >= 2;
         let severity = if is_harmless { Severity::Notice } else { Severity::Warning };
-        let fix = if is_harmless { OTHER_NETWORK_FIX } else { obstacle.fix() };
+        let fix = if is_harmless {
+            format!(
+                "if {} is at another site, do nothing: the others hold the address\n\
+                 or else connect it to the network of the others",
+                one_line(name)
+            )
+        } else {
+            obstacle.fix().to_owned()
+        };
         let finding = Finding::new(Kind::AddressUnusable, one_line(&sentence), fix);
         findings.push(Finding {
             board: Some(one_line(name)),

@@ -53,7 +53,7 @@ fn is_private(directory: &Metadata) -> bool {
     is_trusted(directory.uid(), "SUDO_UID") && is_group_harmless && !can_others_write
 }
 
-/// Returns whether nobody else can replace a directory of root or the operator in this parent.
+/// Returns whether only root and the operator can replace their directories in this parent.
 fn is_safe_parent(parent: &Metadata) -> bool {
     is_private(parent) || (parent.uid() == 0 && parent.mode() & STICKY != 0)
 }

@@ -129,7 +129,9 @@ fn node_loses_the_missing_address_of_a_worker_only_once_its_k3s_has_stopped() {
     let has_address = || server.value("/registry/minions/pi-2").contains("100.64.0.2");
     start(worker, "agent: true\nserver: https://10.88.0.1:6443\nnode-ip: 100.64.0.2\n");
     ready(worker, AGENT);
-    until("the worker reports", || worker.journal().contains("takes part in rollouts"));
+    until("the worker reports", || {
+        worker.command(&["cat", "/run/k3s-server/server-link"]).1.trim() == "null"
+    });
     register_worker(server, "pi-2", "100.64.0.2");
 
     worker.shell("ip address flush dev tailscale0");

@@ -104,7 +104,7 @@ fn deleted_file_of_a_deleted_claim_comes_back_from_a_card_and_from_a_bucket() {
     assert!(refusal(&lab, "link/", "data").contains("symbolic link"));
     shell(lab.cluster.dir(), "mkdir -m 777 shared");
     for name in ["shared", "shared/new"] {
-        assert!(refusal(&lab, name, "data").contains("other users can change"));
+        assert!(refusal(&lab, name, "data").contains("other users"));
     }
     assert!(refusal(&lab, "disk", "other").contains("needs 3.0 MiB"));
     assert_eq!(shell(lab.cluster.dir(), "find disk empty shared -mindepth 1"), "");

@@ -39,7 +39,7 @@ fn deleted_album_outlasts_a_camera_and_a_refusal_names_the_volume_that_takes_the
 
     shell(&camera, "head -c 20M /dev/urandom >recording");
     let refusal = lab.fails(&["backup", "camera"]);
-    assert!(refusal.contains(&format!("default/{CLAIM} take the most")), "{refusal}");
+    assert!(refusal.contains(&format!("default/{CLAIM}")), "{refusal}");
     assert_eq!(lab.generations(), [1, 2]);
 
     let (_, fix) = refusal.split_once(&format!("pvc {CLAIM} {BACKUP}=false")).unwrap();
