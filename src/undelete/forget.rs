@@ -11,6 +11,7 @@ use k3s_server_k3s::objects::references::first_claim;
 use k3s_server_k3s::objects::registry::RegistryKey;
 use k3s_server_volumes::operator::{Operator, ServerAccess};
 use k3s_server_volumes::restore::command::RestoreCommand;
+use k3s_server_volumes::state::VolumeClusterState;
 use k3s_server_volumes::trial;
 
 use super::contents::Scope;
@@ -182,14 +183,15 @@ async fn find_copies(
     namespace: &str,
     out: &mut dyn Write,
 ) -> Result<DeletedCopies> {
-    let mut operator = Operator::new(ServerAccess { datastore, out });
-    let state = operator.read().await?;
+    let state = VolumeClusterState::read(datastore).await?;
     let volumes = volumes_of_deleted_claims(&state, namespace);
-    if volumes.is_empty() {
+    let has_backups_begun = state.policy().is_ok();
+    if volumes.is_empty() || !has_backups_begun {
         return Ok(DeletedCopies::default());
     }
 
     trial::refuse_changes(&state)?;
+    let mut operator = Operator::new(ServerAccess { datastore, out });
     operator.refresh(&[]).await?;
     operator.wait_for_deleted_claims(&volumes).await?;
     Ok(DeletedCopies::of(&operator.read().await?, namespace))
