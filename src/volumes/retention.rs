@@ -318,8 +318,9 @@ pub(crate) fn continued_on_cards(
 
 /// Returns the ids of the generations on the cards with which a volume can go back two days.
 ///
-/// The first is its newest generation of that age, or its oldest one with data if all are younger.
-/// The last one of each later day stays too, because it takes that place in turn.
+/// They are the last ones of each day, back to the first that is so old. Any other of that age
+/// would not do, because the next backup's retention may delete it. A volume that has none keeps
+/// its oldest generation with data.
 pub(crate) fn needed_to_go_back(state: &VolumeClusterState, name: &str) -> BTreeSet<String> {
     let on_cards = state.record(name).repositories.iter().filter(|repository| {
         let Repository { target, unreadable, .. } = repository;
@@ -329,12 +330,13 @@ pub(crate) fn needed_to_go_back(state: &VolumeClusterState, name: &str) -> BTree
 
     let mut ids = BTreeSet::new();
     for series in all_series(on_cards.flat_map(|repository| &repository.generations)) {
-        let old_enough = series.iter().rposition(|it| it.time <= state.now - REACH_MIN);
-        let oldest_with_data = series.iter().position(|generation| generation.bytes > 0);
-        let reach = &series[old_enough.or(oldest_with_data).unwrap_or(0)..];
-
-        ids.extend(reach.first().map(|generation| generation.id.clone()));
-        ids.extend(last_of_each_period(reach, DAY, 0).into_iter().map(|at| reach[at].id.clone()));
+        let is_old_enough = |at: usize| series[at].time <= state.now - REACH_MIN;
+        let mut needed = last_of_each_period(&series, DAY, 0);
+        match needed.iter().position(|at| is_old_enough(*at)) {
+            Some(last_needed) => needed.truncate(last_needed + 1),
+            None => needed.extend(series.iter().position(|generation| generation.bytes > 0)),
+        }
+        ids.extend(needed.into_iter().map(|at| series[at].id.clone()));
     }
     ids
 }

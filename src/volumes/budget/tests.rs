@@ -236,11 +236,11 @@ fn large_library_with_little_history_loses_none_of_it_for_a_camera() {
 
 #[test]
 fn two_days_stay_and_the_backup_that_does_not_fit_beside_them_is_refused() {
-    // It is 08:00 UTC, so the generations of 12 and 36 hours ago are the last of their days.
+    // It is 08:00 UTC, so the generations of 12, 36 and 60 hours ago are the last of their days.
     let ages = [84, 60, 54, 42, 36, 18, 12, 6, 0];
     let mut fixture = Fixture::new().with_recent("a", 10, &ages).with("b", &[]).asking("b", 52);
     assert_eq!(fixture.state.now % DAY, 8 * HOUR);
-    assert_eq!(fixture.run(), ["a1", "a2", "a4", "a6", "a8"]);
+    assert_eq!(fixture.run(), ["a1", "a3", "a4", "a6", "a8"]);
     assert_eq!(fixture.stage("b"), Some(SpaceStage::Granted));
 
     fixture = fixture.asking("b", 58);
@@ -256,7 +256,7 @@ fn two_days_stay_and_the_backup_that_does_not_fit_beside_them_is_refused() {
 
     fixture.state.now += 12 * HOUR;
     fixture = fixture.asking("b", 58);
-    assert_eq!(fixture.run(), ["a3"]);
+    assert_eq!(fixture.run(), ["a2"]);
 }
 
 #[test]

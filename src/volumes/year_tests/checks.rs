@@ -123,8 +123,9 @@ impl Home {
             return 0;
         }
 
+        // The daily generation that reaches back two days may be three days old.
         let times = repository.generations.iter().map(|(generation, _)| generation.time);
-        let Some(reach) = times.filter(|time| *time <= self.state.now - 2 * DAY).max() else {
+        let Some(reach) = times.filter(|time| *time <= self.state.now - 3 * DAY).max() else {
             return 0;
         };
         let needed = total(&repository.needed_by(|generation| generation.time >= reach));
