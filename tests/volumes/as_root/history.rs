@@ -191,7 +191,7 @@ fn a_new_cluster_adopts_a_disk_with_only_its_password_and_never_changes_those_co
     let disk = format!("--disk=pi-1:{top}/disk");
     lab.fails(&["enable", &disk, &format!("--password-file={saved}/wrong")]);
     let printed = lab.succeeds(&["enable", &disk, &format!("--password-file={saved}/password")]);
-    let rows = printed.lines().filter(|line| line.starts_with('|') && line.contains(CLAIM));
+    let rows = printed.lines().filter(|line| line.starts_with(&format!("default/{CLAIM} ")));
     assert!(rows.count() == 1 && !printed.contains("deleted"), "{printed}");
     let adopted = fingerprint(&lab.cluster.dir().join("disk").join(VOLUME));
     lab.succeeds(&["restore", CLAIM, "--from", CLAIM]);
