@@ -164,7 +164,7 @@ fn address(seen: &cluster_address::AddressOverview) -> Vec<Finding> {
         } else {
             obstacle.fix().to_owned()
         };
-        let finding = Finding::new(Kind::AddressUnusable, one_line(&sentence), fix);
+        let finding = Finding::new(Kind::AddressUnusable, one_line(&sentence), &fix);
         findings.push(Finding {
             board: Some(one_line(name)),
             grace_period: OBSTACLE_GRACE_PERIOD,
