@@ -3,7 +3,8 @@
 
 use std::cell::Cell;
 use std::future::poll_fn;
-use std::panic::{AssertUnwindSafe, UnwindSafe};
+use std::io;
+use std::panic::{AssertUnwindSafe, UnwindSafe, resume_unwind};
 use std::pin::pin;
 use std::task::Poll;
 
@@ -24,7 +25,7 @@ pub fn catch<T>(work: impl FnOnce() -> T + UnwindSafe) -> std::thread::Result<T>
 }
 
 /// Runs a future, and returns `None` if it panics. The mark of [`catch`] belongs to a thread, so it
-/// is set for each poll. Work that the future gives to another task is not covered.
+/// is set for each poll. Work on another thread is covered by `threads::for_feature`.
 pub async fn contain<T>(work: impl Future<Output = T>) -> Option<T> {
     let mut work = pin!(work);
     poll_fn(|context| match catch(AssertUnwindSafe(|| work.as_mut().poll(context))) {
@@ -32,6 +33,17 @@ pub async fn contain<T>(work: impl Future<Output = T>) -> Option<T> {
         Err(_panic) => Poll::Ready(None),
     })
     .await
+}
+
+/// Takes the outcome of a [`catch`] on another thread. A panic continues in the caller if it is
+/// caught there too, and otherwise becomes an error.
+pub fn pass_on<T>(outcome: std::thread::Result<T>) -> io::Result<T> {
+    outcome.map_err(|panic| {
+        if is_caught() {
+            resume_unwind(panic);
+        }
+        io::Error::other(DESCRIPTION)
+    })
 }
 
 /// Returns whether [`catch`] would catch a panic on this thread.

@@ -20,6 +20,7 @@ use k3s_server_base::announce;
 use k3s_server_base::backoff::Backoff;
 use k3s_server_base::env::host;
 use k3s_server_base::events::{EventId, fields};
+use k3s_server_base::panics;
 use k3s_server_base::systemd::{StartupPhase, StopReason, extend_while_moving};
 use k3s_server_base::versions::INCOMPATIBLE_FIX;
 use k3s_server_cluster::listen::ListenError;
@@ -218,7 +219,7 @@ async fn prepare_to_stop(context: &ProcessContext, running: &RunningInstance, en
     let sockets = context.sockets.take();
     if matches!(end, EndReason::Requested(reason) if reason.is_requested()) {
         context.notifier.keep(&sockets);
-        running.lifecycle.announce_shutdown().await;
+        panics::contain(running.lifecycle.announce_shutdown()).await;
         save(running).await;
     }
     drop(sockets);

@@ -2,6 +2,7 @@
 //! conditions may itself be stuck, so these conditions have their own report section.
 
 use std::convert::Infallible;
+use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -10,6 +11,7 @@ use super::condition::{Condition, Kind};
 use super::formatting::{one_line, unix};
 use super::tracker::{Finding, FindingTracker};
 use crate::boards::{ReportRegistry, ReportSection, ReportedBoard};
+use k3s_server_base::panics;
 use k3s_server_base::task_health::{TaskFailure, TaskFault, TaskHealth};
 use k3s_server_base::timings::Timings;
 
@@ -46,15 +48,29 @@ pub async fn publish_task_conditions(
     let mut tracker = FindingTracker::default();
     let clock = boards.clock();
     loop {
-        let failures = task_health.failing_tasks();
-        let mut faults = failures.iter().map(|failure| &failure.fault);
-        let has_stopped = faults.any(|it| matches!(it, TaskFault::Stopped(_) | TaskFault::Stuck));
-        boards.publish(&HasStoppedTask(has_stopped));
-
-        let found = finding(name, &failures).into_iter().collect();
-        boards.publish(&TaskConditions(tracker.update(found, clock.now(), unix(clock.wall()))));
+        let mut check = |failures: &[TaskFailure]| publish(failures, &mut tracker, boards, name);
+        // No other task could report this one, so it reports its own panic.
+        if panics::catch(AssertUnwindSafe(|| check(&task_health.failing_tasks()))).is_err() {
+            let fault = TaskFault::Stopped(panics::DESCRIPTION.to_owned());
+            check(&[TaskFailure { name: "check the other tasks".to_owned(), fault }]);
+        }
         clock.sleep(Timings::of_process().pause(CHECK_INTERVAL)).await;
     }
+}
+
+fn publish(
+    failures: &[TaskFailure],
+    tracker: &mut FindingTracker,
+    boards: &ReportRegistry,
+    name: &str,
+) {
+    let mut faults = failures.iter().map(|failure| &failure.fault);
+    let has_stopped = faults.any(|it| matches!(it, TaskFault::Stopped(_) | TaskFault::Stuck));
+    boards.publish(&HasStoppedTask(has_stopped));
+
+    let clock = boards.clock();
+    let found = finding(name, failures).into_iter().collect();
+    boards.publish(&TaskConditions(tracker.update(found, clock.now(), unix(clock.wall()))));
 }
 
 fn finding(name: &str, failures: &[TaskFailure]) -> Option<Finding> {

@@ -1,7 +1,6 @@
 //! Writes the failover actions to the datastore.
 
 use std::collections::BTreeSet;
-use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -11,13 +10,14 @@ use futures_util::future::join_all;
 use super::decision::TaintReason;
 use super::pods::ObjectLookup;
 use k3s_server_base::announce;
+use k3s_server_base::env::threads;
 use k3s_server_base::events::{EventId, fields};
+use k3s_server_base::limits;
 use k3s_server_base::proto::etcdserverpb::request_op::Request;
 use k3s_server_base::proto::etcdserverpb::{LeaseGrantRequest, PutRequest, RequestOp, TxnRequest};
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_base::timings::Timings;
 use k3s_server_base::types::{NodeId, unix_seconds};
-use k3s_server_base::{limits, panics};
 use k3s_server_k3s::generated_config::lease_policy::LEASE_SECONDS;
 use k3s_server_k3s::node_sync::decoded::DecodedObjects;
 use k3s_server_k3s::objects::schema::{KubernetesLease, NodeObject, Pod, Taint};
@@ -104,12 +104,7 @@ impl FailoverWriter {
         read: impl FnOnce(&ReadTxn) -> Result<T, StoreError> + Send + 'static,
     ) -> Option<T> {
         let store = self.0.store().clone();
-        let read = move || panics::catch(AssertUnwindSafe(|| read(&store.read()?)));
-        match tokio::task::spawn_blocking(read).await.ok()? {
-            Ok(result) => result.ok(),
-            // The panic continues in the calling task, so that it ends only that one.
-            Err(panic) => resume_unwind(panic),
-        }
+        threads::for_feature(move || read(&store.read()?)).await.ok()?.ok()
     }
 
     /// Releases leases and creates the fence in one transaction, so that neither happens without

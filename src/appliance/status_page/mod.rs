@@ -39,6 +39,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::watch;
 
+use k3s_server_base::env::threads;
 use k3s_server_base::proto::node::BackupFile;
 use k3s_server_base::systemd::phase::PhaseReport;
 
@@ -76,7 +77,7 @@ impl StatusPage {
     }
 
     async fn respond(self) -> Response {
-        let Ok(page) = tokio::task::spawn_blocking(move || self.render()).await else {
+        let Ok(page) = threads::for_feature(move || self.render()).await else {
             return StatusCode::INTERNAL_SERVER_ERROR.into_response();
         };
         let headers = [

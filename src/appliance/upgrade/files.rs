@@ -20,8 +20,8 @@ use tokio::sync::Mutex;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use k3s_server_base::env::Env;
 use k3s_server_base::env::pieces::{PIECE_BYTES, PieceWriter};
+use k3s_server_base::env::{Env, threads};
 use k3s_server_base::proto::node::upgrade_files_client::UpgradeFilesClient;
 use k3s_server_base::proto::node::upgrade_files_server::{UpgradeFiles, UpgradeFilesServer};
 use k3s_server_base::proto::node::{ReadUpgradeFile, UpgradeFilePiece};
@@ -258,7 +258,7 @@ impl UpgradeFiles for FileServer {
             return Err(missing());
         }
         let guard = Arc::clone(&self.reading).lock_owned().await;
-        let read = tokio::task::spawn_blocking(move || {
+        let read = threads::for_feature(move || {
             let _guard = guard;
             let file = File::open(Path::new(FILES).join(name))?;
             let mut piece = vec![0; PIECE_BYTES];

@@ -14,7 +14,7 @@ use super::{k3s, keys};
 use crate::boards::{ReportRegistry, ReportSection};
 use crate::k3s_version::InstalledK3s;
 use crate::rollout::record::upgrade::PublicKey;
-use k3s_server_base::env::threads::blocking;
+use k3s_server_base::env::threads::{self, blocking};
 use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
 use k3s_server_k3s::release::K3sVersion;
@@ -60,7 +60,7 @@ impl InstalledSoftware {
             let stamps =
                 blocking(|| [binary.as_path(), Path::new(keys::TRUSTED)].map(FileStamp::of));
             if stamps != published_stamps
-                && let Ok(installed) = tokio::task::spawn_blocking(Self::read).await
+                && let Ok(installed) = threads::for_feature(Self::read).await
             {
                 boards.publish(&installed);
                 published_stamps = stamps;

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use serde::{Deserialize, Serialize};
 
 use k3s_server_base::announce;
+use k3s_server_base::env::threads;
 use k3s_server_base::events::EventId;
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::client::ClientTarget;
@@ -290,7 +291,7 @@ impl UpgradeScheduler {
         progress.last_query = Some(clock.now());
 
         let channels = self.channels.clone();
-        let request = tokio::task::spawn_blocking(move || newest_patch(&channels, own));
+        let request = threads::for_feature(move || newest_patch(&channels, own));
         let Ok(response) = request.await else { return Ok(None) };
 
         let error = response.as_ref().err().map(ToString::to_string);

@@ -17,12 +17,15 @@
 use std::future::poll_fn;
 use std::io;
 use std::ops::Deref;
+use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::task::ready;
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime, RuntimeFlavor};
 use tokio::sync::{Semaphore, oneshot};
+
+use crate::panics;
 
 /// The limit for blocking threads, well below the unit's `TasksMax`. They are created on demand,
 /// and exit after ten idle seconds.
@@ -71,15 +74,25 @@ pub fn blocking<T>(work: impl FnOnce() -> T) -> T {
     }
 }
 
+/// Runs the slow work of a feature on a blocking thread. Its panic never stops the server; see
+/// [`panics::pass_on`].
+pub async fn for_feature<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<T> {
+    let outcome = tokio::task::spawn_blocking(|| panics::catch(AssertUnwindSafe(work)));
+    panics::pass_on(outcome.await?)
+}
+
 /// Runs work that may wait for another host on a new thread with this name. Unlike with
-/// [`blocking`], the process does not wait for the work when it exits.
+/// [`for_feature`], the process does not wait for the work when it exits.
 pub async fn apart<T: Send + 'static>(
     name: &str,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<T> {
     let (done, result) = oneshot::channel();
-    std::thread::Builder::new().name(name.to_owned()).spawn(move || drop(done.send(work())))?;
-    result.await.map_err(io::Error::other)
+    let run = move || drop(done.send(panics::catch(AssertUnwindSafe(work))));
+    std::thread::Builder::new().name(name.to_owned()).spawn(run)?;
+    panics::pass_on(result.await.map_err(io::Error::other)?)
 }
 
 /// Runs work that may hang on a new thread, and abandons that thread after `limit`.
@@ -158,6 +171,23 @@ mod tests {
         assert_eq!(receiver.recv(), Ok(true));
         drop(runtime);
         assert_eq!(receiver.recv(), Ok(false));
+    }
+
+    #[tokio::test]
+    async fn panic_on_another_thread_ends_a_contained_caller_and_is_an_error_for_any_other() {
+        fn fail() {
+            panic!("a planted panic");
+        }
+
+        assert!(for_feature(panics::is_caught).await.unwrap());
+        assert!(apart("test", panics::is_caught).await.unwrap());
+
+        assert!(panics::contain(for_feature(fail)).await.is_none());
+        assert!(panics::contain(apart("test", fail)).await.is_none());
+
+        for result in [for_feature(fail).await, apart("test", fail).await] {
+            assert_eq!(result.unwrap_err().to_string(), panics::DESCRIPTION);
+        }
     }
 
     #[tokio::test]

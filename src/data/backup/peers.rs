@@ -5,6 +5,7 @@ use std::io;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use k3s_server_base::env::threads;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::backups_request::Operation;
 use k3s_server_base::proto::node::{BackupFile, BackupsReply, BackupsRequest, Nothing, ReadBackup};
@@ -113,10 +114,10 @@ pub(super) async fn fetch(
     let service = service.clone();
     let file = file.clone();
     let handle = tokio::runtime::Handle::current();
-    let work = tokio::task::spawn_blocking(move || {
+    let work = threads::for_feature(move || {
         handle.block_on(service.source().unless_stopping(copy(&service, channel, &file)))
     });
-    work.await.map_err(io::Error::other)?
+    work.await?
 }
 
 async fn copy(service: &BackupService, channel: Channel, file: &BackupFile) -> io::Result<()> {

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use k3s_server_base::announce;
-use k3s_server_base::env::Env;
+use k3s_server_base::env::{Env, threads};
 use k3s_server_base::events::{EventId, fields, trouble};
 use k3s_server_base::metrics::backups;
 use k3s_server_base::proto::node::BackupFile;
@@ -264,13 +264,13 @@ impl BackupService {
         })?;
         let service = self.clone();
         let handle = tokio::runtime::Handle::current();
-        let work = tokio::task::spawn_blocking(move || {
+        let work = threads::for_feature(move || {
             let _busy = busy;
             let made = handle.block_on(service.source().unless_stopping(service.write(&job)));
             report(&service, &job, &made);
             made
         });
-        work.await.map_err(io::Error::other)?
+        work.await?
     }
 
     /// Returns the file name for a job, and the time in that name. The time is advanced until the

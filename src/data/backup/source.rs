@@ -3,6 +3,7 @@
 
 use std::io;
 use std::ops::ControlFlow;
+use std::panic::AssertUnwindSafe;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 
@@ -15,6 +16,7 @@ use crate::etcd_file::label::BackupStamp;
 use crate::etcd_file::origin::{self, BackupOrigin};
 use crate::recovery::instance_end::stopped;
 use k3s_server_api::etcd::{self, BackupSource, BackupStream};
+use k3s_server_base::panics;
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_base::proto::mvccpb::event::EventType;
 use k3s_server_base::proto::node::Credentials;
@@ -150,8 +152,8 @@ impl StoreSnapshot {
         let bytes = plan.bytes();
         let (reader, mut writer) = io::pipe()?;
         thread::Builder::new().name("backup".to_owned()).spawn(move || {
-            let written = self.with_file(|file| file.write(&plan, &mut writer));
-            if let Err(error) = written {
+            let write = || self.with_file(|file| file.write(&plan, &mut writer));
+            if let Ok(Err(error)) = panics::catch(AssertUnwindSafe(write)) {
                 // The reader sees a truncated stream and reports that to the client, if it is still
                 // there.
                 tracing::debug!(%error, "backup ended early");

@@ -35,7 +35,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_stream::{Stream, StreamExt};
 
-use k3s_server_base::env::BoxFuture;
+use k3s_server_base::env::{BoxFuture, threads};
 use k3s_server_base::metrics::{CONTENT_TYPE, Metrics};
 
 /// The time within which a client must send a request's headers, including the idle time between
@@ -141,7 +141,7 @@ fn json(body: String) -> Response {
 
 async fn show_metrics(State(endpoints): State<Endpoints>) -> Response {
     // Use a blocking thread, because some metrics are read from the store on the card.
-    match tokio::task::spawn_blocking(move || endpoints.metrics.text()).await {
+    match threads::for_feature(move || endpoints.metrics.text()).await {
         Ok(page) => ([(header::CONTENT_TYPE, CONTENT_TYPE)], page).into_response(),
         Err(error) => plain(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
     }

@@ -11,7 +11,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use self::dbus::DbusState;
 use k3s_server_base::announce;
-use k3s_server_base::env::Env;
+use k3s_server_base::env::{Env, threads};
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::hardware::{self, Importance};
 use k3s_server_host::dbus::logind::ShutdownPreparation;
@@ -45,8 +45,7 @@ pub(crate) async fn run(dbus_state: Arc<DbusState>, env: Env) {
 /// only reduce SD card wear.
 async fn log_missing_features(dbus_state: &DbusState) {
     let directory = dbus_state.db_dir.clone();
-    let inspected =
-        tokio::task::spawn_blocking(move || hardware::inspect(Path::new("/"), &directory));
+    let inspected = threads::for_feature(move || hardware::inspect(Path::new("/"), &directory));
     for missing in inspected.await.unwrap_or_default().missing {
         let what = missing.what;
         let fix = missing.fix;
