@@ -32,5 +32,5 @@ mod writes;
 mod released_tests;
 
 pub use controller::{NodeFailureController, NodeSeen, NodesSeen};
-pub(crate) use pods::ObjectLookup;
+pub(crate) use pods::{CLAIMS_MAX, ObjectLookup};
 pub use readability::UnreadableObjects;

@@ -13,6 +13,9 @@ const NODE_FAILURE_TAINTS: [&str; 2] =
     ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"];
 const DEFAULT_SECONDS: i64 = 300;
 
+/// The number of claims of one pod that are examined.
+pub(crate) const CLAIMS_MAX: usize = 64;
+
 /// A lookup of stored values by key.
 pub(crate) struct ObjectLookup<'a>(pub(crate) &'a dyn Fn(&[u8]) -> Option<bytes::Bytes>);
 
@@ -21,8 +24,12 @@ impl ObjectLookup<'_> {
         T::read(&(self.0)(&T::key(path))?)
     }
 
-    /// Returns whether a pod has a volume that its replacement could not use on another node.
+    /// Returns whether a pod has a volume that its replacement could not use on another node. A
+    /// pod with more claims than can be examined is assumed to have one.
     fn has_node_bound_volume(&self, pod: &Pod) -> bool {
+        if pod.spec.volumes.iter().filter(|it| it.source.claim.is_some()).count() > CLAIMS_MAX {
+            return true;
+        }
         pod.spec.volumes.iter().any(|PodVolume { source, .. }| match &source.claim {
             Some(claim) => !self.is_shared_claim(&pod.path_of(&claim.name)),
             None => *source == Default::default(),
@@ -205,7 +212,7 @@ mod tests {
         const STAYS: (bool, bool) = (false, false);
         const WAITS: (bool, bool) = (false, true);
         type Change = fn(&mut Case);
-        let cases: [(&str, Change, _); 15] = [
+        let cases: [(&str, Change, _); 16] = [
             ("a Deployment's", |_| (), MOVES),
             ("bare", |it| it.pod.metadata.owners.clear(), WAITS),
             ("a StatefulSet's", |it| it.pod.metadata.owners[0].kind = "StatefulSet".into(), WAITS),
@@ -214,6 +221,14 @@ mod tests {
             ("of a deleted ReplicaSet", |it| it.set.metadata.uid.clear(), STAYS),
             ("with a local volume", Case::claims, WAITS),
             ("with a shared volume", |it| _ = it.shares(2), MOVES),
+            (
+                "with too many shared volumes to examine",
+                |it| {
+                    let spec = it.shares(2);
+                    spec.volumes = vec![spec.volumes[0].clone(); CLAIMS_MAX + 1];
+                },
+                WAITS,
+            ),
             ("with a hostPath", |it| it.pod.spec.volumes = picky().volumes, STAYS),
             (
                 "with a toleration",

@@ -2,6 +2,7 @@
 //! while it is the leader, advances the rollout record.
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -11,7 +12,7 @@ use prost::Message as _;
 use super::board::agent::BoardAgent;
 use super::drained_apps;
 use super::leader::card_records::CardRecords;
-use super::leader::decisions::Leader;
+use super::leader::decisions::{Leader, node_name};
 use super::leader::rules::{missed_settings, waiting};
 use super::leader::sequencing;
 use super::record::action::RolloutAction;
@@ -39,6 +40,7 @@ use k3s_server_k3s::objects::{self, Object as _};
 use k3s_server_k3s::release::K3sVersion;
 use k3s_server_raft::{Node, Role};
 use k3s_server_store::apply;
+use k3s_server_store::mvcc::StoreView as _;
 
 /// The interval at which the record is read. A changed report triggers an iteration immediately.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -306,7 +308,7 @@ impl RolloutCoordinator {
         }
         loop_state.workers_reviewed = Some(now);
 
-        let nodes = threads::blocking(|| self.kubelet_versions())?;
+        let nodes = threads::blocking(|| self.kubelet_versions(workers, view))?;
         let Some(next) = loop_state.leader.review_workers(workers, view, &nodes, now) else {
             return Ok(());
         };
@@ -326,17 +328,31 @@ impl RolloutCoordinator {
         Ok(())
     }
 
-    /// Returns every Node, with the version of its kubelet if that can be decoded.
-    fn kubelet_versions(&self) -> Result<BTreeMap<String, Option<K3sVersion>>, RecordError> {
+    /// Returns the Nodes of the workers with their kubelets' versions, and the names of other Nodes.
+    fn kubelet_versions(
+        &self,
+        workers: &RegisteredWorkers,
+        view: &RolloutView,
+    ) -> Result<BTreeMap<String, Option<K3sVersion>>, RecordError> {
+        /// More names than there can be boards, so that one of them belongs to no board.
+        const NAMES_MAX: usize = 1_024;
+
         let store = self.node.store().read()?;
         let mut nodes = BTreeMap::new();
-
-        objects::each_stored(&store, NodeObject::PREFIX, &mut |stored| {
-            let name = String::from_utf8_lossy(&stored.key[NodeObject::PREFIX.len()..]);
-            let node = NodeObject::read(&stored.value);
-            let version = node.and_then(|node| node.k3s_version());
-            nodes.insert(name.into_owned(), version);
+        store.visit(&objects::range_of(NodeObject::PREFIX), store.revision(), &mut |key, _| {
+            let name = String::from_utf8_lossy(&key[NodeObject::PREFIX.len()..]);
+            nodes.insert(name.into_owned(), None);
+            let is_full = nodes.len() == NAMES_MAX;
+            Ok(if is_full { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
         })?;
+
+        for worker in workers.keys.keys() {
+            let name = node_name(worker, workers, view);
+            if let Some(stored) = store.get(&NodeObject::key(name), None)? {
+                let version = NodeObject::read(&stored.value).and_then(|node| node.k3s_version());
+                nodes.insert(name.to_owned(), version);
+            }
+        }
         Ok(nodes)
     }
 

@@ -16,6 +16,9 @@ pub const RESPONSE_BYTES_MAX: usize = 4 << 20;
 const PAGE_KEYS: i64 = 128;
 const PAGE_KEYS_WITHOUT_VALUES: i64 = 2_048;
 
+/// The number of bytes that take about as long to read as one more request.
+const REQUEST_COST: usize = 8 << 10;
+
 /// The reason why a read has no result.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum ReadError {
@@ -38,6 +41,8 @@ pub struct DatastoreView<'a> {
     source: &'a dyn RangeSource,
     /// The revision of the view, or 0 before its first read.
     revision: Cell<i64>,
+    /// The cost of all reads so far; see [`Self::read_cost`].
+    read_cost: Cell<usize>,
 }
 
 /// The keys from `start` up to, but not including, `end`.
@@ -63,17 +68,22 @@ pub type Visitor<'a> = dyn FnMut(KeyValue) -> Result<(), ReadError> + 'a;
 
 impl<'a> DatastoreView<'a> {
     pub const fn new(source: &'a dyn RangeSource) -> Self {
-        Self { source, revision: Cell::new(0) }
+        Self { source, revision: Cell::new(0), read_cost: Cell::new(0) }
     }
 
     /// Returns the view of the same server at an earlier revision.
     pub const fn at(&self, revision: i64) -> Self {
-        Self { source: self.source, revision: Cell::new(revision) }
+        Self { source: self.source, revision: Cell::new(revision), read_cost: Cell::new(0) }
     }
 
     /// Returns the revision of the view, which is 0 before its first read.
     pub const fn revision(&self) -> i64 {
         self.revision.get()
+    }
+
+    /// Returns the bytes of the values that this view has read, with a fixed share for each request.
+    pub const fn read_cost(&self) -> usize {
+        self.read_cost.get()
     }
 
     fn range(&self, request: RangeRequest) -> Result<RangeResponse, ReadError> {
@@ -83,6 +93,9 @@ impl<'a> DatastoreView<'a> {
         if revision == 0 {
             self.revision.set(response.header.map_or(0, |header| header.revision));
         }
+
+        let bytes: usize = response.kvs.iter().map(|stored| stored.value.len()).sum();
+        self.read_cost.update(|cost| cost.saturating_add(REQUEST_COST + bytes));
         Ok(response)
     }
 

@@ -1,5 +1,6 @@
 //! Tests of the whole check, on a store with objects that a real K3s has written.
 
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -82,25 +83,18 @@ impl Case {
         self.view.boards.push(RolloutBoard { name: "pi-1".into(), state, ..Default::default() });
     }
 
-    /// Returns the id and the fix of the finding after so many minutes, or `app`, or `nothing`.
-    fn result_after(&self, minutes: u64) -> String {
-        let dir = tempfile::tempdir().unwrap();
-        let options = StoreOptions { cache_bytes: 1 << 20, drain: DrainOn::Thread };
-        let store = Store::open(&host::env(), &dir.path().join("state"), &options).unwrap();
-        let written = store.write(|txn| {
-            for (key, object) in self.rows() {
-                let mut value = b"k8s\0".to_vec();
-                prost::encoding::bytes::encode(2, &object, &mut value);
-                txn.put(&key, &value.into(), 0)?;
-                txn.end_revision();
-            }
-            Ok(())
-        });
-        written.unwrap();
+    fn seen(&self) -> NodesSeen {
         let seen = |it: &NodeObject| {
             (it.metadata.name.clone(), NodeSeen { is_ready: it.is_ready(), ..NodeSeen::default() })
         };
-        let seen = NodesSeen(self.nodes.iter().map(seen).collect());
+        NodesSeen(self.nodes.iter().map(seen).collect())
+    }
+
+    /// Returns the id and the fix of the finding after so many minutes, or `app`, or `nothing`.
+    fn result_after(&self, minutes: u64) -> String {
+        let dir = tempfile::tempdir().unwrap();
+        let store = store_with(dir.path(), self.rows());
+        let seen = self.seen();
         let mut watch = PodWatch::default();
         let start = Instant::now();
         let now = start + Duration::from_mins(minutes);
@@ -112,6 +106,46 @@ impl Case {
             None => "nothing".to_owned(),
         }
     }
+}
+
+fn store_with(directory: &Path, rows: Vec<(Bytes, Vec<u8>)>) -> Store {
+    let options = StoreOptions { cache_bytes: 1 << 20, drain: DrainOn::Thread };
+    let store = Store::open(&host::env(), &directory.join("state"), &options).unwrap();
+    let written = store.write(|txn| {
+        for (key, object) in rows {
+            let mut value = b"k8s\0".to_vec();
+            prost::encoding::bytes::encode(2, &object, &mut value);
+            txn.put(&key, &value.into(), 0)?;
+            txn.end_revision();
+        }
+        Ok(())
+    });
+    written.unwrap();
+    store
+}
+
+#[test]
+fn pods_whose_claims_take_too_long_to_read_are_left_out_and_named() {
+    let mut case = Case::new();
+    case.lose_board();
+    let mut rows = case.rows();
+
+    let mut claim = PersistentVolumeClaim::read(stored::CLAIM).unwrap();
+    claim.spec.volume_name = "files-pi-2".into();
+    claim.metadata.annotations.insert("note".into(), "x".repeat(1 << 20));
+    rows.push((PersistentVolumeClaim::key(&case.pod.path_of("files-pi-2")), claim.encode_to_vec()));
+    for number in 0..300 {
+        rows.push((Pod::key(&case.pod.path_of(&format!("z{number}"))), case.pod.encode_to_vec()));
+    }
+
+    let dir = tempfile::tempdir().unwrap();
+    let store = store_with(dir.path(), rows);
+    let view = store.read().unwrap();
+    let facts = PodWatch::default().check(&view, &case.seen(), &case.view.boards, Instant::now());
+
+    let facts = facts.unwrap();
+    assert!((100..300).contains(&facts.waiting.len()), "{}", facts.waiting.len());
+    assert!(format!("{:?}", facts.left_out.fault()).contains("/z"));
 }
 
 fn assert_results(prepare: Change, cases: &[(Change, &str, &str)]) {

@@ -10,7 +10,7 @@ use prost::Message as _;
 use super::cause::{self, LocalClaim, NodeProblem, OUT_OF_SERVICE, PROGRESS_EVENTS, WaitCause};
 use super::nodes::NodeCache;
 use crate::conditions::kubernetes::{board_of, has_k3s, is_down};
-use crate::node_failure::{NodesSeen, ObjectLookup};
+use crate::node_failure::{CLAIMS_MAX, NodesSeen, ObjectLookup};
 use crate::rollout::RolloutBoard;
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_k3s::objects::Object as _;
@@ -22,8 +22,11 @@ use k3s_server_k3s::objects::view::{DatastoreView, KeySpan, RangeSource, ReadErr
 /// The memory for what is kept of all pods. Half of it holds more than 10,000 ordinary ones.
 const PODS_BYTES_MAX: usize = 12 << 20;
 
-/// The number of claims of one pod that are examined, and the size of their volumes.
-const CLAIMS_MAX: usize = 64;
+/// The limit on the reads of one check, which must end long before its task counts as stuck. It
+/// is enough for 10,000 ordinary pods that have all changed.
+const READ_COST_MAX: usize = 256 << 20;
+
+/// The size of the volumes of one pod that are examined.
 const VOLUMES_BYTES_MAX: usize = 256 << 10;
 
 /// The conditions with which a ready Node refuses new pods.
@@ -125,9 +128,17 @@ impl PodWatch {
         let mut share = MemoryShare::new(PODS_BYTES_MAX);
         let mut pods = BTreeMap::new();
         view.each_entry(KeySpan::under(Pod::PREFIX), &mut |entry| {
-            let Some(pod) = cluster.current(&entry, self.pods.get(&entry.key))? else {
-                return Ok(());
+            let known = self.pods.get(&entry.key);
+            let pod = if known.is_some_and(|known| cluster.is_up_to_date(known, &entry)) {
+                known.cloned()
+            } else if view.read_cost() < READ_COST_MAX {
+                cluster.read_pod(&entry, known)?
+            } else {
+                left_out.add(&entry.key);
+                None
             };
+
+            let Some(pod) = pod else { return Ok(()) };
             if share.admit(entry.key.len() + pod.memory_bytes()) {
                 pods.insert(entry.key, pod);
             } else {
@@ -175,20 +186,17 @@ impl ClusterState<'_> {
             .collect()
     }
 
+    /// Returns whether the result of the last check still holds for the pod with this key.
+    fn is_up_to_date(&self, known: &KnownPod, entry: &KeyValue) -> bool {
+        known.revision == entry.mod_revision && known.is_settled && self.is_ready(&known.node)
+    }
+
     /// Returns the state of the pod with this key. `known` is that of the last check.
-    fn current(
+    fn read_pod(
         &self,
         entry: &KeyValue,
         known: Option<&KnownPod>,
     ) -> Result<Option<KnownPod>, ReadError> {
-        if let Some(known) = known
-            && known.revision == entry.mod_revision
-            && known.is_settled
-            && self.is_ready(&known.node)
-        {
-            return Ok(Some(known.clone()));
-        }
-
         let Some(stored) = self.view.get(entry.key.clone())? else { return Ok(None) };
         self.examine(&stored.value, stored.mod_revision, known.and_then(|it| it.waiting.clone()))
     }

@@ -218,7 +218,7 @@ impl Leader {
 }
 
 /// Returns the name of a worker's Node, which differs from its own with `with-node-id`.
-fn node_name<'a>(
+pub(crate) fn node_name<'a>(
     worker: &'a str,
     workers: &'a RegisteredWorkers,
     view: &'a RolloutView,
