@@ -195,6 +195,7 @@ impl FeatureProcess {
         panicked.retain(|_, recovered_at| self.clock.now() < *recovered_at);
 
         let mut failures = self.health.failing_tasks();
+        failures.extend(self.client.failures());
         for name in panicked.keys() {
             let fault = TaskFault::Stopped(panics::DESCRIPTION.to_owned());
             failures.push(TaskFailure { name: (*name).to_owned(), fault });

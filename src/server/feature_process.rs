@@ -68,6 +68,18 @@ enum Stop {
     Stuck,
 }
 
+impl Stop {
+    /// Returns the time after which the same fault would have been noticed again.
+    fn recovery_time(&self) -> Duration {
+        let timings = Timings::of_process();
+        let detection = match self {
+            Self::Silent | Self::Stuck => timings.task_failure_timeout,
+            Self::NotStarted(_) | Self::Ended(_) | Self::Disconnected => Duration::ZERO,
+        };
+        detection + timings.pause(RECOVERY_TIME)
+    }
+}
+
 /// A child process that is killed when this value is dropped.
 struct OwnedChild(Option<Child>);
 
@@ -104,6 +116,8 @@ pub(super) struct Supervisor {
     last_stop: Vec<TaskFailure>,
     /// The time of the first stop from which no process has recovered yet.
     stopped_since: Option<Instant>,
+    /// The time for which the next process must run before the last stop no longer counts.
+    recovery_time: Duration,
 }
 
 impl Supervisor {
@@ -121,6 +135,7 @@ impl Supervisor {
             failures: Vec::new(),
             last_stop: Vec::new(),
             stopped_since: None,
+            recovery_time: Duration::ZERO,
         }
     }
 
@@ -243,7 +258,7 @@ impl Supervisor {
                 if self.failures.iter().any(|failure| failure.fault == TaskFault::Stuck) {
                     return Err(Stop::Stuck);
                 }
-                if now >= started_at + Timings::of_process().pause(RECOVERY_TIME) {
+                if now >= started_at + self.recovery_time {
                     self.last_stop.clear();
                     self.stopped_since = None;
                 }
@@ -256,6 +271,7 @@ impl Supervisor {
     fn note_stop(&mut self, stop: &Stop) {
         self.withdraw_results();
         self.stopped_since.get_or_insert(self.node.env().clock.now());
+        self.recovery_time = stop.recovery_time();
 
         let why = format!(
             "the process {stop}, which interrupts this server's volume backups, last copies, \

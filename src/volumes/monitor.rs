@@ -102,7 +102,11 @@ impl StoppedMonitor {
     pub fn after(facts: StoreFacts, jobs: Option<VolumeJobs>) -> Self {
         Self {
             facts: StoreFacts { is_monitor_stopped: true, ..facts },
-            jobs: jobs.map(|jobs| VolumeJobs { boards: BTreeSet::new(), ..jobs }),
+            jobs: jobs.map(|jobs| VolumeJobs {
+                boards: BTreeSet::new(),
+                is_outdated: true,
+                ..jobs
+            }),
         }
     }
 }
@@ -248,6 +252,7 @@ impl Monitor {
         let jobs = VolumeJobs {
             boards: busy.collect(),
             restored_claim: jobs::restored_claim(state).map(str::to_owned),
+            is_outdated: false,
             has_s3,
             bucket,
         };

@@ -37,6 +37,9 @@ pub struct VolumeJobs {
     pub has_s3: bool,
     /// The bucket and the folder of those settings.
     pub bucket: Option<String>,
+    /// Whether the monitor that has published this section has stopped since.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_outdated: bool,
 }
 
 impl ReportSection for VolumeJobs {

@@ -22,7 +22,7 @@ use k3s_server_base::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use k3s_server_base::proto::etcdserverpb::{
     RangeRequest, RangeResponse, StatusRequest, StatusResponse, TxnRequest,
 };
-use k3s_server_base::task_health;
+use k3s_server_base::task_health::{self, TaskFailure, TaskFault};
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_k3s::objects;
 use k3s_server_k3s::objects::view::{DatastoreView, RESPONSE_BYTES_MAX, RangeSource, ReadError};
@@ -45,6 +45,8 @@ struct Shared {
     leadership: Mutex<Leadership>,
     reports: Mutex<Vec<ReportedBoard>>,
     published: Mutex<BTreeMap<&'static str, Box<dyn Any + Send>>>,
+    /// The sections that were too large to publish, each with its size.
+    oversized: Mutex<BTreeMap<&'static str, usize>>,
     daemon: Mutex<Box<dyn Write + Send>>,
 }
 
@@ -61,6 +63,7 @@ impl FeatureClient {
             leadership: Mutex::default(),
             reports: Mutex::default(),
             published: Mutex::default(),
+            oversized: Mutex::default(),
             daemon: Mutex::new(daemon),
         }))
     }
@@ -136,19 +139,31 @@ impl FeatureClient {
         let json = serde_json::to_string(section).unwrap_or_default();
         // The message has the text as a string, which at most doubles its size.
         if json.len() >= MESSAGE_BYTES_MAX / 2 - 1_024 {
-            task_health::failed(format!("its report has {} bytes, which is too large", json.len()));
-            return self.withdraw::<S>();
+            self.withdraw::<S>();
+            lock(&self.0.oversized).insert(S::NAME, json.len());
+            return;
         }
+        lock(&self.0.oversized).remove(S::NAME);
         lock(&self.0.published).insert(S::NAME, Box::new(section.clone()));
         self.send(&FeatureMessage::Section { name: S::NAME.to_owned(), json });
     }
 
     /// Removes a section from the server's report.
     pub fn withdraw<S: ReportSection>(&self) {
+        lock(&self.0.oversized).remove(S::NAME);
         if lock(&self.0.published).remove(S::NAME).is_some() {
             let json = serde_json::Value::Null.to_string();
             self.send(&FeatureMessage::Section { name: S::NAME.to_owned(), json });
         }
+    }
+
+    /// Returns a failure for each section that is missing because of its size.
+    pub fn failures(&self) -> Vec<TaskFailure> {
+        let failure = |(section, bytes)| TaskFailure {
+            name: format!("report on {section}"),
+            fault: TaskFault::Stopped(format!("its report has {bytes} bytes, which is too large")),
+        };
+        lock(&self.0.oversized).iter().map(failure).collect()
     }
 
     /// Returns the section that this process has published last.

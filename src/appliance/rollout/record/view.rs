@@ -161,7 +161,7 @@ impl RolloutView {
 
     /// Builds the view from the servers' reports.
     pub fn of(boards: &[ReportedBoard]) -> Self {
-        let mut view = Self::default();
+        let mut view = Self { operator_work: operator_work(boards), ..Self::default() };
         let mut registered_workers = Vec::new();
         let mut worker_states = BTreeMap::new();
 
@@ -184,7 +184,6 @@ impl RolloutView {
             });
 
             view.unchecked_upgrade = view.unchecked_upgrade.or(report.unchecked_upgrade);
-            view.operator_work = view.operator_work.or_else(|| operator_work(board));
             if board.is_own {
                 view.rollout = report.rollout;
                 view.apps = board.section::<Option<AppReport>>().flatten();
@@ -369,16 +368,22 @@ impl RolloutView {
     }
 }
 
-/// Describes the restore or the command that a server reports.
-fn operator_work(board: &ReportedBoard) -> Option<String> {
-    if let Some(jobs) = board.shared_section::<VolumeJobs>()
-        && let Some(claim) = &jobs.restored_claim
-    {
+/// Describes a restore or a command that any server reports.
+fn operator_work(boards: &[ReportedBoard]) -> Option<String> {
+    let responding = || boards.iter().filter(|board| board.is_responding());
+
+    let jobs: Vec<_> =
+        responding().filter_map(ReportedBoard::shared_section::<VolumeJobs>).collect();
+    // A stopped monitor may name a restore that has ended, so it counts only if none runs.
+    let are_all_outdated = jobs.iter().all(|jobs| jobs.is_outdated);
+    let mut believed = jobs.iter().filter(|jobs| are_all_outdated || !jobs.is_outdated);
+    if let Some(claim) = believed.find_map(|jobs| jobs.restored_claim.as_ref()) {
         return Some(format!("the volume {claim} is being restored"));
     }
 
-    let report = board.shared_section::<RolloutReport>()?;
-    Some(format!("`k3s-server {}` is running", report.running_command.as_ref()?))
+    let mut reports = responding().filter_map(ReportedBoard::shared_section::<RolloutReport>);
+    let command = reports.find_map(|report| report.running_command.clone())?;
+    Some(format!("`k3s-server {command}` is running"))
 }
 
 /// Adds the workers of one server's report. A worker that has switched servers appears in two

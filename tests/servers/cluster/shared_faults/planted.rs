@@ -117,6 +117,12 @@ fn looping_process_is_replaced_and_records_what_it_has_missed() {
         }
         until("the processes have ended", || !before.iter().copied().any(is_feature_process));
 
+        let machine = &cluster.machines[0];
+        until("the next process hangs too", || {
+            assert_mentions(&task_faults(machine), &[SUPERVISOR]);
+            machine.log().matches("the feature process had a stuck task").count() > 1
+        });
+
         plant(cluster, "loop", &[]);
         record_secret(cluster.any(), "later");
         until("all is well", || alarms(cluster.any()).is_empty());
