@@ -323,10 +323,10 @@ fn recreated(state: &VolumeClusterState, volume: &Volume) -> Option<Problem> {
         return None;
     }
     let earlier = choice::predecessors(state, volume);
-    let largest = earlier.first()?;
+    let offered = offered_data(state, &earlier)?;
 
-    let amount = largest.bytes.map(|bytes| format!(" of {}", size(bytes))).unwrap_or_default();
-    let time = to_the_minute(largest.time);
+    let amount = offered.bytes.map(|bytes| format!(" of {}", size(bytes))).unwrap_or_default();
+    let time = to_the_minute(offered.time);
     let cause = format!("was created again without its earlier data{amount} from {time}");
     let fix = recreated_fix(state, volume, &earlier, &volume.claim)?;
     let problem = Problem::of(state, volume, Kind::VolumeClaimRecreated, &cause, fix);
@@ -376,15 +376,21 @@ fn namespace_dismissal(volume: &Volume, claims: &str) -> String {
     )
 }
 
-/// Returns the fix for a recreated claim. It offers only the largest earlier data, so that it does
-/// not grow with each installation. `claims` names all recreated claims of the namespace.
+/// Returns the largest earlier data that `undelete` can bring back with its Secrets, or else the
+/// largest of all. A notice offers only one, so that it does not grow with each installation.
+fn offered_data<'a>(state: &VolumeClusterState, earlier: &'a [Candidate]) -> Option<&'a Candidate> {
+    let recorded = earlier.iter().find(|data| undelete_command(state, &data.volume).is_some());
+    recorded.or(earlier.first())
+}
+
+/// Returns the fix for a recreated claim. `claims` names all recreated claims of the namespace.
 fn recreated_fix(
     state: &VolumeClusterState,
     volume: &Volume,
     earlier: &[Candidate],
     claims: &str,
 ) -> Option<String> {
-    let Some(command) = undelete_command(state, &earlier.first()?.volume) else {
+    let Some(command) = undelete_command(state, &offered_data(state, earlier)?.volume) else {
         return earlier_data_fix(state, volume, earlier, claims);
     };
 

@@ -6,6 +6,7 @@ use std::{fs, thread};
 
 use serde_json::json;
 
+use super::volumes::VOLUMES;
 use crate::apps;
 use crate::home::until;
 use crate::scene::Scene;
@@ -160,8 +161,11 @@ pub fn deleted_helm_charts(scene: &mut Scene<'_>) {
     for app in APPS {
         delete_chart(scene, app);
         kubectl(scene, app, &format!("delete namespace {app}"));
+        until("the volume is gone", || {
+            scene.api.list(VOLUMES).iter().all(|it| it["spec"]["claimRef"]["namespace"] != app)
+        });
         scene.run(&["undelete", app, "--forget", "--delete-copies", "--yes"]);
-        assert!(!scene.run(&["volume", "list"]).contains(app));
+        until("the app has no copy", || !scene.run(&["volume", "list"]).contains(app));
     }
     scene.run(&["volume", "disable"]);
 }

@@ -41,8 +41,8 @@ pub fn run(servers: &[Host]) {
     let namespace = "n".repeat(63);
     let secrets: Vec<_> = (0..25_000).map(|it| json!({ "name": format!("s{it}") })).collect();
     create(host, &namespace, &secrets);
-    create(host, "shop", &[json!({ "name": "db" })]);
-    host.shell("k3s kubectl -n shop create secret generic db --from-literal=password=opensesame");
+    create(host, "kiosk", &[json!({ "name": "db" })]);
+    host.shell("k3s kubectl -n kiosk create secret generic db --from-literal=password=opensesame");
     let before = processes(servers);
 
     let is_done = AtomicBool::new(false);
@@ -55,19 +55,19 @@ pub fn run(servers: &[Host]) {
         });
 
         host.shell(&format!("k3s kubectl -n {namespace} delete deployment web"));
-        host.shell("k3s kubectl -n shop delete deployment/web secret/db");
+        host.shell("k3s kubectl -n kiosk delete deployment/web secret/db");
         until("both deletions have records", || {
             let (_, listing) = host.command(&["k3s-server", "undelete"]);
-            listing.contains(&namespace) && listing.contains("shop")
+            listing.contains(&namespace) && listing.contains("kiosk")
         });
         is_done.store(true, Relaxed);
     });
 
-    servers[2].run(&["k3s-server", "undelete", "shop", "--yes"]);
-    let password = host.shell("k3s kubectl -n shop get secret db -o jsonpath={.data.password}");
+    servers[2].run(&["k3s-server", "undelete", "kiosk", "--yes"]);
+    let password = host.shell("k3s kubectl -n kiosk get secret db -o jsonpath={.data.password}");
     assert_eq!(password, "b3BlbnNlc2FtZQ==");
-    host.shell("k3s kubectl -n shop get deployment web");
+    host.shell("k3s kubectl -n kiosk get deployment web");
     assert_eq!(processes(servers), before);
 
-    host.shell(&format!("k3s kubectl delete --wait=false namespace shop {namespace}"));
+    host.shell(&format!("k3s kubectl delete --wait=false namespace kiosk {namespace}"));
 }
