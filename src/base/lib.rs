@@ -24,6 +24,7 @@ pub mod wrap;
 pub mod fix_steps;
 
 pub mod env;
+pub mod formatting;
 pub mod hardware;
 pub mod mdns;
 pub mod metrics;

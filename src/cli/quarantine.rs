@@ -4,6 +4,15 @@ use std::io;
 use std::path::Path;
 
 use clap::Subcommand;
+use k3s_server_base::env::account::become_owner;
+use k3s_server_base::env::host;
+use k3s_server_base::formatting::{one_line, size, span, to_the_minute, unix};
+use k3s_server_base::proto::node::QuarantinedData;
+use k3s_server_cluster::client::block_on;
+use k3s_server_data::recovery::inventory;
+use k3s_server_data::recovery::quarantined::{self, QuarantineDirectory};
+use k3s_server_data::restore::{OtherCopy, other_copies};
+use k3s_server_settings::config::Config;
 use serde_json::{Value as Json, json};
 
 use super::call::CommandContext;
@@ -11,15 +20,6 @@ use super::failure::{CommandFailure, failed};
 use super::options::{AFTER_HELP, ConfigFlags, OutputFormat, TableOrJson};
 use super::prompt::confirm;
 use super::table;
-use k3s_server_appliance::conditions::formatting::{one_line, size, span, to_the_minute, unix};
-use k3s_server_base::env::account::become_owner;
-use k3s_server_base::env::host;
-use k3s_server_base::proto::node::QuarantinedData;
-use k3s_server_cluster::client::block_on;
-use k3s_server_data::recovery::inventory;
-use k3s_server_data::recovery::quarantined::{self, QuarantineDirectory};
-use k3s_server_data::restore::{OtherCopy, other_copies};
-use k3s_server_settings::config::Config;
 
 /// List or delete this server's quarantined data
 ///

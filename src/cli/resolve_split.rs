@@ -1,9 +1,9 @@
 //! `k3s-server resolve-split`: ends a split brain, from either side.
 
 use clap::Args;
-use k3s_server_appliance::conditions::formatting::{size, span, to_the_minute, unix};
 use k3s_server_base::env::account::become_owner;
 use k3s_server_base::env::host;
+use k3s_server_base::formatting::{size, span, to_the_minute, unix};
 use k3s_server_cluster::client::block_on;
 use k3s_server_data::restore::UNDO;
 use k3s_server_data::restore::resolve_split::{self, DataToKeep, Resolution, SideSummary};

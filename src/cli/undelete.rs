@@ -3,9 +3,9 @@
 use std::io::Write;
 
 use clap::Args;
-use k3s_server_appliance::conditions::formatting::unix;
 use k3s_server_appliance::rollout::RunningCommand;
 use k3s_server_base::env::host;
+use k3s_server_base::formatting::unix;
 use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_k3s::objects::selector::LabelSelector;
 use k3s_server_k3s::service::api_client::ApiClient;

@@ -6,9 +6,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use k3s_server_appliance::conditions::formatting::unix;
 use k3s_server_base::env::{DiskFile, Open, host};
 use k3s_server_base::fix_steps::Fixable as _;
+use k3s_server_base::formatting::unix;
 use k3s_server_base::proto::etcdserverpb::MemberListRequest;
 use k3s_server_base::proto::etcdserverpb::cluster_client::ClusterClient;
 use k3s_server_base::proto::node::BackupFile;

@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k3s_server_appliance::conditions::formatting::one_line;
 use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::one_line;
 use k3s_server_k3s::objects::json::{items, text};
 use k3s_server_k3s::objects::manifest::Manifest;
 use k3s_server_k3s::objects::metadata::ObjectType;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use k3s_server_appliance::conditions::formatting::one_line;
 use k3s_server_base::fix_steps::{self, quoted};
+use k3s_server_base::formatting::one_line;
 use k3s_server_k3s::objects::references;
 use k3s_server_settings::config::nearest;
 use k3s_server_volumes::state::VolumeClusterState;

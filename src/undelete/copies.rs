@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use k3s_server_appliance::conditions::formatting::one_line;
 use k3s_server_base::fix_steps::quoted;
+use k3s_server_base::formatting::one_line;
 use k3s_server_base::wrap::hanging;
 use k3s_server_volumes::old_copies::{self, OldCopy};
 use k3s_server_volumes::state::VolumeClusterState;

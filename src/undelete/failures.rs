@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use http::StatusCode;
-use k3s_server_appliance::conditions::formatting::one_line;
+use k3s_server_base::formatting::one_line;
 
 use super::contents::{Contents, ObjectId};
 use super::plan::Stage;

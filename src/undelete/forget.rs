@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::io::Write;
 
-use k3s_server_appliance::conditions::formatting::one_line;
+use k3s_server_base::formatting::one_line;
 use k3s_server_base::proto::etcdserverpb::RequestOp;
 use k3s_server_base::wrap::hanging;
 use k3s_server_cluster::client::ClientTarget;

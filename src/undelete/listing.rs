@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use k3s_server_appliance::conditions::VolumeOverview;
-use k3s_server_appliance::conditions::formatting::one_line;
 use k3s_server_base::fix_steps::quoted;
+use k3s_server_base::formatting::one_line;
 use k3s_server_base::wrap::hanging;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_k3s::objects::registry::RegistryKey;

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::io::Write;
 
-use k3s_server_appliance::conditions::formatting::one_line;
 use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::one_line;
 use k3s_server_k3s::service::api_client::Detail;
 
 use super::charts;

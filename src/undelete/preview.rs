@@ -1,7 +1,7 @@
 //! Words what `undelete` is about to do. Every function is pure.
 
-use k3s_server_appliance::conditions::formatting::{one_line, size, span, to_the_minute};
 use k3s_server_base::fix_steps::quoted;
+use k3s_server_base::formatting::{one_line, size, span, to_the_minute};
 use k3s_server_base::wrap::hanging;
 use k3s_server_k3s::objects::registry::RegistryKey;
 use k3s_server_volumes::choice::Candidate;

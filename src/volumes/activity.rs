@@ -5,11 +5,12 @@
 
 use std::fmt;
 
+use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::to_the_minute;
+
 use crate::failure::VolumeFailure;
 use crate::records::{BackupTarget, RestoreStage, VolumeRequest};
 use crate::state::{Volume, VolumeClusterState};
-use k3s_server_appliance::conditions::formatting::to_the_minute;
-use k3s_server_base::fix_steps;
 
 /// The command that interrupts a board's job. The new agent makes a due survey first, then takes
 /// the requests, and starts no scheduled backup while the board is reserved.

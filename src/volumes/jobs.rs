@@ -4,6 +4,10 @@
 //! The restores of one app share a request. They are completed in one transaction, when every board
 //! has done its part and the premises of their plan still hold.
 
+use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::size;
+use k3s_server_base::proto::etcdserverpb::TxnRequest;
+
 use crate::changes::VolumeChanges;
 use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
 use crate::protocol::{BackupTask, JobResult, PruningStep, PruningTask, VolumeJob, VolumeTask};
@@ -14,9 +18,6 @@ use crate::records::{
 use crate::schedule::{self, PendingRestore};
 use crate::state::{Volume, VolumeClusterState};
 use crate::{apps, history, last_copy};
-use k3s_server_appliance::conditions::formatting::size;
-use k3s_server_base::fix_steps;
-use k3s_server_base::proto::etcdserverpb::TxnRequest;
 
 /// The number of times that a step of a request is started before the request counts as failed.
 pub const STARTS_MAX: u32 = 3;

@@ -15,6 +15,20 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use k3s_server_appliance::boards::ReportedBoard;
+use k3s_server_appliance::boards::record::RevisedRecord;
+use k3s_server_appliance::boards::volume_jobs::VolumeJobs;
+use k3s_server_appliance::conditions::{Condition, Kind, Severity, VolumeReport};
+use k3s_server_appliance::feature_client::{FeatureClient, Leadership};
+use k3s_server_base::env::{Env, host, small_file};
+use k3s_server_base::formatting::unix;
+use k3s_server_base::timings::Timings;
+use k3s_server_base::{run_dir, task_health};
+use k3s_server_cluster::client::ClientTarget;
+use k3s_server_k3s::objects::secret::{self, SecretError};
+use k3s_server_k3s::storage::disks;
+use k3s_server_settings::config::S3Texts;
+
 use self::cache::StateCache;
 use crate::carry_over::RememberedVolumes;
 use crate::changes::{self, VolumeChanges};
@@ -27,19 +41,6 @@ use crate::secrets::StoreFacts;
 use crate::state::{self, VolumeClusterState, VolumeHost};
 use crate::store::StoreSettings;
 use crate::{jobs, policy, schedule, secrets, survey, trial};
-use k3s_server_appliance::boards::ReportedBoard;
-use k3s_server_appliance::boards::record::RevisedRecord;
-use k3s_server_appliance::boards::volume_jobs::VolumeJobs;
-use k3s_server_appliance::conditions::formatting::unix;
-use k3s_server_appliance::conditions::{Condition, Kind, Severity, VolumeReport};
-use k3s_server_appliance::feature_client::{FeatureClient, Leadership};
-use k3s_server_base::env::{Env, host, small_file};
-use k3s_server_base::timings::Timings;
-use k3s_server_base::{run_dir, task_health};
-use k3s_server_cluster::client::ClientTarget;
-use k3s_server_k3s::objects::secret::{self, SecretError};
-use k3s_server_k3s::storage::disks;
-use k3s_server_settings::config::S3Texts;
 
 pub use settings::MonitorSettings;
 

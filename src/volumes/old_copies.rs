@@ -7,6 +7,8 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
+use k3s_server_base::formatting::size;
+
 use crate::choice::{self, Candidate};
 use crate::failure::{Result, VolumeFailure};
 use crate::records::{
@@ -14,7 +16,6 @@ use crate::records::{
 };
 use crate::retention;
 use crate::state::{Volume, VolumeClusterState};
-use k3s_server_appliance::conditions::formatting::size;
 
 /// The content of an [`OldCopy`].
 #[derive(Clone, Debug, PartialEq, Eq)]

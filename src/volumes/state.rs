@@ -7,6 +7,23 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use bytes::Bytes;
+use k3s_server_appliance::boards::record::{self, ClusterRecord, swapping, swapping_at};
+use k3s_server_appliance::boards::volume_jobs::VolumeJobs;
+use k3s_server_appliance::boards::{self, ReportedBoard, silence};
+use k3s_server_appliance::rollout::{BoardState, RegisteredWorkers, RolloutReport, RolloutView};
+use k3s_server_base::env::host;
+use k3s_server_base::formatting::{one_line, unix};
+use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
+use k3s_server_base::proto::etcdserverpb::request_op::Request;
+use k3s_server_base::proto::etcdserverpb::response_op::Response;
+use k3s_server_base::proto::etcdserverpb::{RangeRequest, RequestOp, ResponseHeader, TxnRequest};
+use k3s_server_base::proto::mvccpb::KeyValue;
+use k3s_server_cluster::client::ClientTarget;
+use k3s_server_k3s::objects::schema::{
+    Deployment, NodeObject, PersistentVolume, PersistentVolumeClaim, Pod, StatefulSet, Workload,
+};
+use k3s_server_k3s::objects::view::{DatastoreView, KeySpan};
+use k3s_server_k3s::objects::{self, Consistency, Object as _};
 use tonic::transport::Channel;
 
 use crate::annotations::{
@@ -22,23 +39,6 @@ use crate::records::{
 };
 use crate::repository_names;
 use crate::secrets::{ClusterKey, Keyring, PendingChange, SealedKeyring, StoreFacts};
-use k3s_server_appliance::boards::record::{self, ClusterRecord, swapping, swapping_at};
-use k3s_server_appliance::boards::volume_jobs::VolumeJobs;
-use k3s_server_appliance::boards::{self, ReportedBoard, silence};
-use k3s_server_appliance::conditions::formatting::{one_line, unix};
-use k3s_server_appliance::rollout::{BoardState, RegisteredWorkers, RolloutReport, RolloutView};
-use k3s_server_base::env::host;
-use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
-use k3s_server_base::proto::etcdserverpb::request_op::Request;
-use k3s_server_base::proto::etcdserverpb::response_op::Response;
-use k3s_server_base::proto::etcdserverpb::{RangeRequest, RequestOp, ResponseHeader, TxnRequest};
-use k3s_server_base::proto::mvccpb::KeyValue;
-use k3s_server_cluster::client::ClientTarget;
-use k3s_server_k3s::objects::schema::{
-    Deployment, NodeObject, PersistentVolume, PersistentVolumeClaim, Pod, StatefulSet, Workload,
-};
-use k3s_server_k3s::objects::view::{DatastoreView, KeySpan};
-use k3s_server_k3s::objects::{self, Consistency, Object as _};
 
 /// The prefix of k3s-server's own records.
 pub const OWN_PREFIX: &str = record::PREFIX;

@@ -2,7 +2,8 @@
 
 use std::time::Instant;
 
-use super::formatting::span;
+use k3s_server_base::formatting::span;
+
 use super::overview::HealthOverview;
 use super::servers::BoardOverview;
 use crate::boards::own_pause::OwnPause;

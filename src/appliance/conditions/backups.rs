@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use k3s_server_base::events::EventId;
+use k3s_server_base::formatting::{one_line, size, span, to_the_minute};
 use k3s_server_base::hardware::{self, Mount};
 use k3s_server_base::metrics::backups::{BackupsSeen, LostBackup};
 use k3s_server_base::timings::Timings;
@@ -14,7 +15,6 @@ use k3s_server_settings::config::keys::KEYS;
 use k3s_server_settings::config::{BackupSettings, Config};
 
 use super::condition::{Kind, Severity};
-use super::formatting::{one_line, size, span, to_the_minute};
 use super::overview::HealthOverview;
 use super::tracker::Finding;
 

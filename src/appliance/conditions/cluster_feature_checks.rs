@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use k3s_server_base::events::EventId;
+use k3s_server_base::formatting::one_line;
 use k3s_server_base::timings::Timings;
 
 use super::certificate_dates::{CRITICAL_EXPIRY_SECONDS, authority_ending};
 use super::condition::{Kind, Severity};
-use super::formatting::one_line;
 use super::tracker::Finding;
 use crate::boards::ReportedBoard;
 use crate::cluster_address;

@@ -11,6 +11,11 @@ use k3s_server_base::proto::etcdserverpb::AlarmType;
 use k3s_server_base::proto::node::{BackupFile, Reset};
 use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
+use k3s_server_base::types::Damage;
+use k3s_server_cluster::start_check::PeerRecords;
+use k3s_server_k3s::node_sync::decoded::DecodedObjects;
+use k3s_server_raft::Node;
+use k3s_server_settings::config::Config;
 use k3s_server_store::apply;
 use k3s_server_store::mvcc::StoreError;
 use tokio::net::TcpStream;
@@ -27,11 +32,6 @@ use crate::boards::probe::{self, VolumeDirectories};
 use crate::boards::{api_address, record};
 use crate::cluster_address;
 use crate::rollout::RolloutView;
-use k3s_server_base::types::Damage;
-use k3s_server_cluster::start_check::PeerRecords;
-use k3s_server_k3s::node_sync::decoded::DecodedObjects;
-use k3s_server_raft::Node;
-use k3s_server_settings::config::Config;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -121,7 +121,7 @@ fn stored(
     facts.old_servicelb_namespace = super::setting_needs::old_servicelb_namespace(&view)?;
     facts.has_published_token = super::published_token::is_in_use(node.env(), &config.db_dir);
     facts.awaits_first_node = kubernetes::awaits_first_node(&view)?;
-    let wall = super::formatting::unix(node.env().clock.wall());
+    let wall = k3s_server_base::formatting::unix(node.env().clock.wall());
     facts.lost_files = super::lost_files::recent(&config.db_dir, wall);
     facts.backup_directory = super::backups::DirectoryPlace::of(config);
 

@@ -1,7 +1,8 @@
 //! Builds the notices about boards that have joined an established cluster.
 
+use k3s_server_base::formatting::{one_line, to_the_minute};
+
 use super::condition::{Kind, Severity};
-use super::formatting::{one_line, to_the_minute};
 use super::tracker::Finding;
 use crate::boards::joins::{BoardJoin, RecentJoins};
 

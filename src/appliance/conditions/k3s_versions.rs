@@ -2,17 +2,18 @@
 
 use std::time::Duration;
 
+use k3s_server_base::formatting::one_line;
+use k3s_server_base::timings::Timings;
+use k3s_server_k3s::BoardRole;
+use k3s_server_k3s::release::K3sVersion;
+
 use super::condition::Kind;
-use super::formatting::one_line;
 use super::kubernetes::board_of;
 use super::tracker::Finding;
 use crate::boards::{K3sHealth, K3sState, ReportedBoard};
 use crate::k3s_version;
 use crate::node_failure::{NodeSeen, NodesSeen};
 use crate::rollout::{Rollout, RolloutView};
-use k3s_server_base::timings::Timings;
-use k3s_server_k3s::BoardRole;
-use k3s_server_k3s::release::K3sVersion;
 
 /// The time in which a new board normally installs the cluster's release.
 const GRACE_PERIOD: Duration = Duration::from_secs(30);

@@ -6,9 +6,9 @@
 
 use std::collections::BTreeSet;
 
+use k3s_server_base::formatting::one_line;
 use k3s_server_base::proto::node::BackupFile;
 
-use super::formatting::one_line;
 use super::sections::{BackupSummary, BoardMeasurements};
 use super::servers::BoardOverview;
 use crate::boards::ReportedBoard;

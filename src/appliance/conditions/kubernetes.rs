@@ -2,19 +2,19 @@
 
 use std::time::Duration;
 
+use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::one_line;
 use k3s_server_base::timings::Timings;
 use k3s_server_k3s::objects::schema::NodeObject;
 use k3s_server_k3s::objects::{Object as _, find_stored, range_of};
 use k3s_server_store::mvcc::{ReadTxn, StoreError};
 
 use super::condition::{Kind, Severity};
-use super::formatting::one_line;
 use super::local_checks::{K3S_DOWN, K3S_REMEDY, K3S_STARTING};
 use super::tracker::Finding;
 use crate::boards::K3sState;
 use crate::node_failure::NodesSeen;
 use crate::rollout::{BoardState, RolloutBoard};
-use k3s_server_base::fix_steps;
 
 /// The time for which an unready Node is only a notice. A kubelet reports within this time after it
 /// starts.

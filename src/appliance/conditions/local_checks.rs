@@ -9,17 +9,17 @@ use std::time::{Duration, Instant};
 
 use k3s_server_base::events::{EventId, FAILING_CARD_REMEDY};
 use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::{micros, size, span, to_the_minute};
+use k3s_server_base::limits::nearly_full_below;
+use k3s_server_base::types::Damage;
+use k3s_server_host::undervoltage;
 
 use super::condition::{Kind, Severity};
-use super::formatting::{micros, size, span, to_the_minute};
 use super::history::CardUsage;
 use super::sections::BoardMeasurements;
 use super::tracker::{Finding, FindingTracker};
 use crate::boards::K3sState;
 use crate::boards::faults::{self, CLOCKS_DIFFER, RESTARTS, RESTARTS_WITHIN, SupplyFault};
-use k3s_server_base::limits::nearly_full_below;
-use k3s_server_base::types::Damage;
-use k3s_server_host::undervoltage;
 
 /// The number of recent minutes over which a card's latency is evaluated.
 pub(super) const PACE_MINUTES: u64 = 10;

@@ -4,12 +4,12 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use k3s_server_base::events::FAILING_CARD_REMEDY;
+use k3s_server_base::formatting::one_line;
 use k3s_server_base::layout::{DAMAGED, TLS};
 
 use super::condition::{Kind, Severity};
-use super::formatting::one_line;
 use super::tracker::Finding;
-use k3s_server_base::events::FAILING_CARD_REMEDY;
 
 /// The time for which a damaged file is reported. A board that was off for days rebuilds its files
 /// before its clock is set.

@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use k3s_server_base::formatting::one_line;
+use k3s_server_base::timings::Timings;
+
 use super::condition::{Kind, Severity};
-use super::formatting::one_line;
 use super::tracker::Finding;
 use crate::boards::differences::{Difference, Lack, Resolution};
 use crate::rollout::RolloutView;
-use k3s_server_base::timings::Timings;
 
 /// The time for which a difference is a notice, because the reports may lag behind a change.
 const WARNING_AFTER: Duration = Duration::from_mins(1);

@@ -31,7 +31,6 @@ mod certificate_dates;
 mod cluster_checks;
 mod cluster_feature_checks;
 mod condition;
-pub mod formatting;
 pub(crate) mod groups;
 mod history;
 mod io_checks;
@@ -102,6 +101,8 @@ pub use tracker::{Finding, limit_per_kind};
 pub use volumes::{CardCopies, VolumeCopy, VolumeOverview, VolumeReport};
 pub use vxlan::VxlanMismatch;
 pub use workloads::{check_workloads, withdraw_workloads};
+
+use k3s_server_base::formatting;
 
 use crate::boards::ReportedBoard;
 

@@ -3,17 +3,18 @@
 
 use std::time::Duration;
 
+use k3s_server_base::formatting::{one_line, shell_word};
+use k3s_server_base::timings::Timings;
+use k3s_server_k3s::service::registries::FAULTY_FIX;
+use k3s_server_settings::config::last_settings;
+
 use super::condition::{Kind, Severity};
-use super::formatting::{one_line, shell_word};
 use super::registries;
 use super::tracker::Finding;
 use crate::boards::probe::{
     FileSystemUse, LowFileSystem, ProbeResults, UnwritableFileSystem, WriteFault,
 };
 use crate::rollout::RolloutBoard;
-use k3s_server_base::timings::Timings;
-use k3s_server_k3s::service::registries::FAULTY_FIX;
-use k3s_server_settings::config::last_settings;
 
 const MOUNT_GRACE_PERIOD: Duration = Duration::from_secs(30);
 

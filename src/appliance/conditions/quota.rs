@@ -3,8 +3,9 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
+use k3s_server_base::formatting::{size, span};
+
 use super::condition::{Kind, Severity};
-use super::formatting::{size, span};
 use super::tracker::Finding;
 
 /// The shares of the quota, in percent, from which the condition is a warning and is critical.

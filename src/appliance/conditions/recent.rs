@@ -2,9 +2,10 @@
 
 use std::time::Instant;
 
+use k3s_server_base::formatting::{one_line, size};
+
 use super::cluster_feature_checks::ClusterOverview;
 use super::condition::{Condition, Kind, Severity};
-use super::formatting::{one_line, size};
 use super::overview::HealthOverview;
 use super::servers::BoardOverview;
 

@@ -1,10 +1,11 @@
 //! Reports the boards that lack a `registries.yaml` which other boards have, as a new card does.
 
+use k3s_server_base::formatting::one_line;
+use k3s_server_k3s::service::registries::{MISSING_FIX, RegistriesFile};
+
 use super::condition::{Kind, Severity};
-use super::formatting::one_line;
 use super::tracker::Finding;
 use crate::rollout::RolloutBoard;
-use k3s_server_k3s::service::registries::{MISSING_FIX, RegistriesFile};
 
 pub(super) fn evaluate(boards: &[RolloutBoard]) -> Vec<Finding> {
     let Some(source) = boards.iter().find(|it| it.has_registries(RegistriesFile::Configured))

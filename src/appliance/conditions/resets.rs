@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use k3s_server_base::events::EventId;
+use k3s_server_base::formatting::{one_line, size, to_the_minute, unix};
 use k3s_server_base::proto::node::{Order, Reset};
 use k3s_server_base::{fix_steps, versions};
 use k3s_server_cluster::split_brain::incompatible::IncompatibleServer;
@@ -12,7 +13,6 @@ use k3s_server_cluster::split_brain::waiting::WaitingPeer;
 use k3s_server_cluster::start_check::LackOfSpace;
 
 use super::condition::{Kind, Severity};
-use super::formatting::{one_line, size, to_the_minute, unix};
 use super::io_checks::SlowFacts;
 use super::local_checks::FREE_SPACE_REMEDY;
 use super::sections::MissingServers;

@@ -1,12 +1,11 @@
 //! The report sections in which a server sends its measurements and conditions to the other
 //! servers. Fields may be added; a missing field takes its default value.
 
+use k3s_server_base::formatting::one_line;
+use k3s_server_base::proto::node::BackupFile;
 use serde::{Deserialize, Serialize};
 
-use k3s_server_base::proto::node::BackupFile;
-
 use super::condition::Condition;
-use super::formatting::one_line;
 use super::pods::PodList;
 use crate::boards::ReportSection;
 

@@ -1,9 +1,9 @@
 //! Advises on a risk that the defaults leave: an image that gets no updates.
 
 use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::one_line;
 
 use super::condition::{Kind, Severity};
-use super::formatting::one_line;
 use super::tracker::Finding;
 use crate::rollout::RolloutBoard;
 

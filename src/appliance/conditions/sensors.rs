@@ -6,16 +6,16 @@ use std::time::Instant;
 
 use k3s_server_base::env::host;
 use k3s_server_base::env::threads::blocking;
+use k3s_server_base::formatting::{one_line, unix};
 use k3s_server_base::hardware::{self, Card};
 use k3s_server_base::metrics::backups;
+use k3s_server_base::run_dir;
+use k3s_server_host::undervoltage::PowerSupply;
 use k3s_server_raft::Node;
 use nix::sys::statvfs::statvfs;
 
-use super::formatting::{one_line, unix};
 use super::sections::{BackupSummary, BoardMeasurements, IoCounters};
 use crate::boards::faults;
-use k3s_server_base::run_dir;
-use k3s_server_host::undervoltage::PowerSupply;
 
 /// The kernel's block statistics use this sector size, regardless of the device.
 const SECTOR_BYTES: u64 = 512;

@@ -2,14 +2,15 @@
 
 use std::collections::BTreeSet;
 
-use super::condition::{Kind, Severity};
-use super::formatting::{one_line, shell_word};
-use super::tracker::Finding;
-use crate::rollout::{RolloutBoard, RolloutView};
+use k3s_server_base::formatting::{one_line, shell_word};
 use k3s_server_k3s::objects::{find_stored, range_of};
 use k3s_server_settings::critical_flags::{ClusterFlags, Flag};
 use k3s_server_store::apply;
 use k3s_server_store::mvcc::{ReadTxn, StoreError};
+
+use super::condition::{Kind, Severity};
+use super::tracker::Finding;
+use crate::rollout::{RolloutBoard, RolloutView};
 
 /// The label of the DaemonSets that ServiceLB creates.
 const SERVICELB_LABEL: &str = "svccontroller.k3s.cattle.io/svcname";

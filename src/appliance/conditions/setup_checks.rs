@@ -2,16 +2,17 @@
 
 use std::time::Duration;
 
-use super::condition::{Kind, Severity};
-use super::formatting::one_line;
-use super::tracker::Finding;
-use crate::node_failure::NodesSeen;
-use crate::rollout::RolloutBoard;
-use crate::workers::{RefusedWorkers, name_taken_fix};
+use k3s_server_base::formatting::one_line;
 use k3s_server_base::timings::Timings;
 use k3s_server_base::versions::OLDEST_PEER;
 use k3s_server_k3s::existing_config::conflicts;
 use k3s_server_k3s::worker::token_kind::WITH_AGENT_TOKEN;
+
+use super::condition::{Kind, Severity};
+use super::tracker::Finding;
+use crate::node_failure::NodesSeen;
+use crate::rollout::RolloutBoard;
+use crate::workers::{RefusedWorkers, name_taken_fix};
 
 /// The time that a new worker has for its first report.
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_mins(1);

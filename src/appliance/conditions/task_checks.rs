@@ -5,15 +5,15 @@ use std::convert::Infallible;
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-
-use super::condition::{Condition, Kind};
-use super::formatting::{one_line, unix};
-use super::tracker::{Finding, FindingTracker};
-use crate::boards::{ReportRegistry, ReportSection, ReportedBoard};
+use k3s_server_base::formatting::{one_line, unix};
 use k3s_server_base::panics;
 use k3s_server_base::task_health::{TaskFailure, TaskFault, TaskHealth};
 use k3s_server_base::timings::Timings;
+use serde::{Deserialize, Serialize};
+
+use super::condition::{Condition, Kind};
+use super::tracker::{Finding, FindingTracker};
+use crate::boards::{ReportRegistry, ReportSection, ReportedBoard};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 

@@ -1,9 +1,9 @@
 //! The state of the volumes' backups, as the package `k3s-server-volumes` publishes it.
 
+use k3s_server_base::formatting::{size, span};
 use serde::{Deserialize, Serialize};
 
 use super::condition::Condition;
-use super::formatting::{size, span};
 use crate::boards::ReportSection;
 
 /// The newest generation of a volume on one target.

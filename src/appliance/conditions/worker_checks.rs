@@ -3,8 +3,10 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use k3s_server_base::formatting::one_line;
+use k3s_server_base::timings::Timings;
+
 use super::condition::{Condition, Kind};
-use super::formatting::one_line;
 use super::local_checks::{
     crash_loop, ignored_settings, time_server_fix, too_hot, under_voltage, unset_clock, worn_card,
 };
@@ -12,7 +14,6 @@ use super::tracker::Finding;
 use crate::boards::faults::{ClockDifference, WorkerFaults};
 use crate::boards::volume_jobs::unreachable_store_fix;
 use crate::rollout::RolloutBoard;
-use k3s_server_base::timings::Timings;
 
 /// The grace period for a worker's clock. It is longer than a server's, so that a server with the
 /// wrong time is known first.

@@ -1,10 +1,10 @@
 //! Renders one server's panel on the status page.
 
+use k3s_server_base::formatting::{size, span};
 use maud::{Html, html};
 
 use super::graph;
 use super::text::words;
-use crate::conditions::formatting::{size, span};
 use crate::conditions::{BoardMeasurements, BoardOverview, HealthOverview, UsageGraph};
 use crate::rollout::board::certificates::day;
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use k3s_server_base::formatting::one_line;
 use k3s_server_base::proto::node::BackupFile;
 use k3s_server_base::systemd::StartupPhase;
 use k3s_server_base::systemd::phase::PhaseReport;
@@ -12,7 +13,6 @@ use super::view::{self, PageContent, SCRIPT};
 use crate::boards::ReportedBoard;
 use crate::boards::silence::UNREACHABLE;
 use crate::conditions::examples::{board, condition, counters, rollout};
-use crate::conditions::formatting::one_line;
 use crate::conditions::{
     BackupSummary, BoardMeasurements, ConditionMonitor, HealthOverview, Kind, OwnBackups, Severity,
 };

@@ -4,7 +4,7 @@ use maud::{Html, html};
 
 use k3s_server_base::fix_steps;
 
-use crate::conditions::formatting::{span, to_the_minute};
+use k3s_server_base::formatting::{span, to_the_minute};
 
 /// Renders text that a browser breaks at a hyphen only if the word is wider than a line. A name or
 /// a flag that is broken at its hyphen reads as two words, or as one without the hyphen.

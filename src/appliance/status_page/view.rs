@@ -4,16 +4,15 @@
 //! The script matches the elements of two versions of the page by their `id` or `data-key`. An
 //! element needs one if a sibling with the same tag may appear or disappear before it.
 
-use maud::{DOCTYPE, Html, html};
-
+use k3s_server_base::formatting::{one_line, to_the_minute};
 use k3s_server_base::systemd::phase::PhaseReport;
+use maud::{DOCTYPE, Html, html};
 
 use super::board::board;
 use super::headline::{self, Headline};
 use super::severity::SeverityStyle;
 use super::text::{ago, words};
 use super::{backups, conditions, volumes};
-use crate::conditions::formatting::{one_line, to_the_minute};
 use crate::conditions::{ClusterOverview, HealthOverview, MonitorSnapshot, OwnBackups};
 use crate::rollout::Rollout;
 use crate::rollout::board::certificates::day;

@@ -1,10 +1,10 @@
 //! The lines of `status` about backups: the newest known one, and this server's own files.
 
-use k3s_server_appliance::conditions::formatting::{size, to_the_minute};
 use k3s_server_appliance::conditions::{
     BackupSummary, HealthOverview, KnownBackups, NewestBackup, OwnBackups,
 };
 use k3s_server_base::env::host;
+use k3s_server_base::formatting::{size, to_the_minute};
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::backups_request::Operation;
 use k3s_server_base::proto::node::{BackupStatus, BackupsRequest, Nothing, ServerStatus};

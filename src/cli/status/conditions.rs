@@ -3,9 +3,9 @@
 //! The most urgent condition comes last, because the end of a long output is what stays visible in
 //! a terminal.
 
-use k3s_server_appliance::conditions::formatting::to_the_minute;
 use k3s_server_appliance::conditions::{Condition, ConditionGroup, HealthOverview};
 use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::to_the_minute;
 use k3s_server_base::wrap::hanging;
 
 /// Returns the line, or the two lines, of the headline.

@@ -20,22 +20,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
-use serde_json::{Value as Json, json};
-
-use self::server::{broken_links, running, server_json};
-use self::summary::{Summary, labelled};
-use super::admin::AdminError;
-use super::call::CommandContext;
-use super::failure::{CommandFailure, Exit};
-use super::member::{self, ClusterMembers};
-use super::options::{OutputFormat, TableOrJson, TargetFlags};
-use crate::undelete::listing;
-use crate::undelete::records::client::DeletionIndex;
 use k3s_server_appliance::boards::{self, silence};
-use k3s_server_appliance::conditions::formatting::{size, unix};
 use k3s_server_appliance::conditions::{HealthOverview, Kind, OwnBackups, of_local_probe};
 use k3s_server_appliance::rollout::{RolloutBoard, RolloutView};
 use k3s_server_base::env::{host, threads};
+use k3s_server_base::formatting::{size, unix};
 use k3s_server_base::hardware::{self, BoardHardware, Card, Importance, Mount, THROTTLING_CELSIUS};
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::{ServerStatus, ServerStatusRequest};
@@ -57,6 +46,17 @@ use k3s_server_k3s::storage::disks;
 use k3s_server_k3s::worker::{is_worker, link};
 use k3s_server_k3s::{BoardRole, K3sPaths};
 use k3s_server_settings::config::{Config, FIRST_STEPS};
+use serde_json::{Value as Json, json};
+
+use self::server::{broken_links, running, server_json};
+use self::summary::{Summary, labelled};
+use super::admin::AdminError;
+use super::call::CommandContext;
+use super::failure::{CommandFailure, Exit};
+use super::member::{self, ClusterMembers};
+use super::options::{OutputFormat, TableOrJson, TargetFlags};
+use crate::undelete::listing;
+use crate::undelete::records::client::DeletionIndex;
 
 const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 const OVERVIEW_TIMEOUT: Duration = Duration::from_secs(10);

@@ -3,6 +3,14 @@
 use std::cmp::Reverse;
 use std::io::{self, Write};
 
+use k3s_server_appliance::conditions::{
+    BoardOverview, CardCopies, ClusterOverview, HealthOverview,
+};
+use k3s_server_appliance::rollout::board::certificates::day;
+use k3s_server_base::env::host;
+use k3s_server_base::formatting::{one_line, size, unix};
+use k3s_server_base::wrap::hanging;
+use k3s_server_k3s::node_sync::volumes::{self, LocalVolume};
 use serde_json::{Value as Json, json};
 
 use super::conditions;
@@ -10,14 +18,6 @@ use crate::cli::member::{self, ClusterMembers};
 use crate::cli::table;
 use crate::undelete::listing;
 use crate::undelete::records::client::DeletionIndex;
-use k3s_server_appliance::conditions::formatting::{one_line, size, unix};
-use k3s_server_appliance::conditions::{
-    BoardOverview, CardCopies, ClusterOverview, HealthOverview,
-};
-use k3s_server_appliance::rollout::board::certificates::day;
-use k3s_server_base::env::host;
-use k3s_server_base::wrap::hanging;
-use k3s_server_k3s::node_sync::volumes::{self, LocalVolume};
 
 /// The most volumes without a copy that are named.
 const NAMED_VOLUMES_MAX: usize = 10;

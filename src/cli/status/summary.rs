@@ -2,9 +2,9 @@
 //! a line for each subject, and the conditions. A healthy cluster fits in 15 lines.
 
 use k3s_server_appliance::boards::K3sState;
-use k3s_server_appliance::conditions::formatting::{one_line, size, span};
 use k3s_server_appliance::conditions::{BoardOverview, HealthOverview, Kind, VolumeOverview};
 use k3s_server_appliance::rollout::RolloutBoard;
+use k3s_server_base::formatting::{one_line, size, span};
 use k3s_server_base::wrap::hanging;
 use k3s_server_k3s::node_sync::volumes::LocalVolume;
 

@@ -4,19 +4,19 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 
 use clap::Args;
+use k3s_server_base::fix_steps::quoted_path;
+use k3s_server_base::formatting::{one_line, size, to_the_minute};
+use k3s_server_cluster::client::block_on;
+use k3s_server_volumes::board::{CopyReader, FoundPath};
+use k3s_server_volumes::instant::ListedNode;
+use k3s_server_volumes::restore::command::GenerationChoice;
+use k3s_server_volumes::restore::search::{FileQuery, VolumePath};
 use serde_json::json;
 
 use super::generation::parse_choice;
 use crate::cli::call::CommandContext;
 use crate::cli::failure::{CommandFailure, failed};
 use crate::cli::options::{OutputFormat, TargetFlags, TextOrJson};
-use k3s_server_appliance::conditions::formatting::{one_line, size, to_the_minute};
-use k3s_server_base::fix_steps::quoted_path;
-use k3s_server_cluster::client::block_on;
-use k3s_server_volumes::board::{CopyReader, FoundPath};
-use k3s_server_volumes::instant::ListedNode;
-use k3s_server_volumes::restore::command::GenerationChoice;
-use k3s_server_volumes::restore::search::{FileQuery, VolumePath};
 
 #[derive(Args)]
 struct QueryArgs {

@@ -4,16 +4,11 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 
-use serde_json::{Value as Json, json};
-
-use crate::cli::failure::CommandFailure;
-use crate::cli::options::OutputFormat;
-use crate::cli::{columns, table};
-use k3s_server_appliance::conditions::formatting::{one_line, size, span, to_the_minute};
 use k3s_server_appliance::conditions::{
     CardCopies, ConditionGroup, VolumeCopy, VolumeOverview, VolumeReport,
 };
 use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::{one_line, size, span, to_the_minute};
 use k3s_server_base::wrap::hanging;
 use k3s_server_volumes::choice::{self, Choice, LiveDirectory};
 use k3s_server_volumes::records::{Generation, Repository};
@@ -21,6 +16,11 @@ use k3s_server_volumes::restore::advice::VolumeRestore;
 use k3s_server_volumes::restore::command::{self, RestoreCommand};
 use k3s_server_volumes::state::VolumeClusterState;
 use k3s_server_volumes::{old_copies, policy, report};
+use serde_json::{Value as Json, json};
+
+use crate::cli::failure::CommandFailure;
+use crate::cli::options::OutputFormat;
+use crate::cli::{columns, table};
 
 /// The most claims whose old copies are named.
 const OLD_COPIES_MAX: usize = 5;

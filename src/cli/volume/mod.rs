@@ -10,15 +10,9 @@ use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args, Subcommand};
 use jiff::{Span, SpanRelativeTo};
-
-use self::generation::parse_choice;
-use super::call::CommandContext;
-use super::failure::{CommandFailure, failed};
-use super::options::{OutputFormat, TargetFlags, TextOrJson};
-use super::prompt;
-use k3s_server_appliance::conditions::formatting::one_line;
 use k3s_server_appliance::rollout::RunningCommand;
 use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::one_line;
 use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_host::telemetry::logging::{self, LogOptions};
 use k3s_server_volumes::failure::VolumeFailure;
@@ -28,6 +22,12 @@ use k3s_server_volumes::records::BackupTarget;
 use k3s_server_volumes::restore::command::{GenerationChoice, RestoreCommand};
 use k3s_server_volumes::state::VolumeClusterState;
 use k3s_server_volumes::{board, password, retention, store, store_location, trial};
+
+use self::generation::parse_choice;
+use super::call::CommandContext;
+use super::failure::{CommandFailure, failed};
+use super::options::{OutputFormat, TargetFlags, TextOrJson};
+use super::prompt;
 
 /// Back up and restore the apps' local-path volumes
 #[derive(Subcommand)]

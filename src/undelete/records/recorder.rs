@@ -5,9 +5,9 @@ use std::task::Poll;
 use std::time::Duration;
 
 use k3s_server_appliance::boards::record;
-use k3s_server_appliance::conditions::formatting::unix;
 use k3s_server_appliance::feature_client::{FeatureClient, KeyWatch, Leadership};
 use k3s_server_base::env::{Clock, host};
+use k3s_server_base::formatting::unix;
 use k3s_server_base::proto::etcdserverpb::watch_create_request::FilterType;
 use k3s_server_base::proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use k3s_server_base::task_health;

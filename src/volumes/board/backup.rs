@@ -4,6 +4,8 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
 
+use k3s_server_base::formatting::size;
+
 use super::client::JobLink;
 use super::copy::{self, Copied, VolumeCopy};
 use super::directories::Measurement;
@@ -15,7 +17,6 @@ use crate::generations::{self, StoredGeneration};
 use crate::protocol::{BackupOccasion, BackupTask, JobResult, SessionRequest, VolumeJob};
 use crate::records::Generation;
 use crate::{history, instant, memory, new_volumes};
-use k3s_server_appliance::conditions::formatting::size;
 
 /// Every so many backups, one of [`CHECK_PARTS`] parts of the repository is read and verified: all
 /// of it in a week, at the default interval. restic would otherwise keep referring to damaged data.

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use k3s_server_base::formatting::size;
 use serde::Deserialize;
 
 use super::client::JobLink;
@@ -16,7 +17,6 @@ use crate::instant::{
 };
 use crate::protocol::{BackupTask, SessionRequest};
 use crate::retention::DeletableSnapshots;
-use k3s_server_appliance::conditions::formatting::size;
 
 /// The passes of one attempt. A pass is repeated if what changed meanwhile cannot be staged. The
 /// next one reads only that, so less changes.

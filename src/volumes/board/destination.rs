@@ -13,6 +13,7 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use k3s_server_base::formatting::size;
 use rustix::fs::{CWD, RenameFlags};
 
 use super::fetch::{self, RESERVE_PERCENT};
@@ -20,7 +21,6 @@ use super::open_generation::OpenGeneration;
 use crate::failure::{Context as _, Result, VolumeFailure};
 use crate::instant::{self, FreeSpace, VOLUME};
 use crate::restore::search::VolumePath;
-use k3s_server_appliance::conditions::formatting::size;
 
 /// The name of the subdirectory. No copy has such a name at its top.
 const STAGING: &str = ".k3s-server.partial";

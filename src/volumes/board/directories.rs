@@ -8,6 +8,9 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::SystemTime;
 
+use k3s_server_base::formatting::unix;
+use k3s_server_base::limits::nearly_full_below;
+use k3s_server_k3s::storage::disks;
 use sha2::{Digest as _, Sha256};
 
 use super::lineage::{self, Lineage, OWN_PREFIX};
@@ -18,9 +21,6 @@ use crate::instant::FreeSpace;
 use crate::protocol::VolumeJob;
 use crate::records::{DirectoryState, VolumeDirectory};
 use crate::survey::DIRECTORIES_MAX;
-use k3s_server_appliance::conditions::formatting::unix;
-use k3s_server_base::limits::nearly_full_below;
-use k3s_server_k3s::storage::disks;
 
 /// The facts about all files of a directory.
 pub(super) struct Measurement {

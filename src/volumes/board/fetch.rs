@@ -6,6 +6,8 @@ use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use k3s_server_base::formatting::size;
+
 use super::client::JobLink;
 use super::restic::{Restic, RestoredSnapshot};
 use super::{omissions, sandbox};
@@ -13,7 +15,6 @@ use crate::failure::{Context as _, Result, VolumeFailure};
 use crate::generations::{ResticSnapshot, StoredGeneration};
 use crate::instant::{self, FreeSpace, ListedNode, REMOVED, SPARSE, SparseFile, VOLUME};
 use crate::records::Generation;
-use k3s_server_appliance::conditions::formatting::size;
 
 /// The share of a file system that a restore leaves free. The kubelet evicts pods at 5 to 10 %.
 pub(super) const RESERVE_PERCENT: u64 = 10;

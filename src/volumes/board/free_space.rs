@@ -2,6 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use k3s_server_base::announce;
+use k3s_server_base::events::EventId;
+use k3s_server_base::formatting::to_the_minute;
+
 use super::client::JobLink;
 use super::restic::Restic;
 use super::survey;
@@ -9,9 +13,6 @@ use crate::failure::Result;
 use crate::generations::{self, ResticSnapshot};
 use crate::protocol::{JobResult, PruningStep, PruningTask, SessionRequest, UNUSED_PERCENT_MAX};
 use crate::retention::DeletableSnapshots;
-use k3s_server_appliance::conditions::formatting::to_the_minute;
-use k3s_server_base::announce;
-use k3s_server_base::events::EventId;
 
 /// Does a step, and returns its result with the generations that the repository has afterwards.
 pub(super) fn run(link: &JobLink<'_>, task: &PruningTask) -> JobResult {

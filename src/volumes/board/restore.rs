@@ -9,6 +9,8 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use k3s_server_base::formatting::to_the_minute;
+
 use super::client::JobLink;
 use super::directories::Inspection;
 use super::fetch::{copy_directory, fetch, sync};
@@ -20,7 +22,6 @@ use crate::instant::{self, VOLUME, remove_tree};
 use crate::protocol::{JobResult, SessionRequest, VolumeJob, VolumeTask};
 use crate::records::{Generation, RestoreOrder};
 use crate::{generations, history};
-use k3s_server_appliance::conditions::formatting::to_the_minute;
 
 /// The state of one volume's restore.
 enum Prepared {

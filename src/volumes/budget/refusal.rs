@@ -1,13 +1,14 @@
 //! Words the failure of a backup for which a card has no space, and its fix.
 
+use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::{one_line, size};
+
 use crate::annotations::EXCLUDE;
 use crate::card_space::{CardSpace, PRUNE_IMAGES, RESERVE_PERCENT};
 use crate::failure::{SECOND_TARGET_STEPS, VolumeFailure, VolumeFailureKind};
 use crate::old_copies::{self, OldData};
 use crate::records::BackupTarget;
 use crate::state::{Volume, VolumeClusterState};
-use k3s_server_appliance::conditions::formatting::{one_line, size};
-use k3s_server_base::fix_steps;
 
 /// The rule that a backup would break.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

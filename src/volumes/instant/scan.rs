@@ -12,6 +12,8 @@ use std::thread;
 use std::time::Duration;
 
 use jiff::Timestamp;
+use k3s_server_base::env::host;
+use k3s_server_base::formatting::unix;
 use rustix::fs::{Mode, OFlags, RawDir, ResolveFlags, SeekFrom};
 use serde::Deserialize;
 
@@ -21,8 +23,6 @@ use super::file_system::wait_for_writes;
 use super::stage::{FileId, Reading, copy_path};
 use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
 use crate::memory;
-use k3s_server_appliance::conditions::formatting::unix;
-use k3s_server_base::env::host;
 
 const NANOS: i64 = 1_000_000_000;
 

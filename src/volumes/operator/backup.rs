@@ -2,6 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::size;
+
 use super::requests::{ClusterAccess, Operator};
 use super::reservation::{NeededBoards, ReservedFor};
 use crate::failure::{Result, SECOND_TARGET_STEPS, VolumeFailure, VolumeFailureKind};
@@ -9,8 +12,6 @@ use crate::records::{BackupExceptions, BackupTarget, Repository, VolumeAction};
 use crate::restore::{advice, command};
 use crate::state::{Volume, VolumeClusterState};
 use crate::{apps, schedule, trial};
-use k3s_server_appliance::conditions::formatting::size;
-use k3s_server_base::fix_steps;
 
 /// The reason for a requested backup.
 #[derive(Clone, Copy, PartialEq, Eq)]

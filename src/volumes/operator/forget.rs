@@ -3,6 +3,8 @@
 
 use std::collections::BTreeSet;
 
+use k3s_server_base::formatting::size;
+
 use super::requests::{ClusterAccess, Operator, SURVEY_TIMEOUT};
 use crate::activity::BusyBoard;
 use crate::failure::{Result, VolumeFailure};
@@ -10,7 +12,6 @@ use crate::old_copies::{self, OldCopy, OldData};
 use crate::restore::command;
 use crate::state::VolumeClusterState;
 use crate::{choice, survey, trial};
-use k3s_server_appliance::conditions::formatting::size;
 
 /// The arguments of `volume forget`.
 #[derive(Clone, Debug, Default)]

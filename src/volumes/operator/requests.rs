@@ -4,6 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::time::Duration;
 
+use k3s_server_appliance::boards::record::swapping;
+use k3s_server_base::env::host;
+use k3s_server_base::formatting::one_line;
+use k3s_server_base::proto::etcdserverpb::TxnRequest;
+use k3s_server_cluster::client::ClientTarget;
+
 use super::reservation::{NeededBoards, OwnReservation, ReservedFor};
 use crate::activity::{BusyBoard, RunningJob};
 use crate::changes::{HOLD_TIMEOUT, VolumeChanges};
@@ -12,11 +18,6 @@ use crate::records::{RestoreStage, START_TIMEOUT, SurveyRequest, VolumeAction, V
 use crate::restore::command;
 use crate::state::{self, VolumeClusterState};
 use crate::{choice, jobs, schedule, survey};
-use k3s_server_appliance::boards::record::swapping;
-use k3s_server_appliance::conditions::formatting::one_line;
-use k3s_server_base::env::host;
-use k3s_server_base::proto::etcdserverpb::TxnRequest;
-use k3s_server_cluster::client::ClientTarget;
 
 const POLL: Duration = Duration::from_millis(500);
 

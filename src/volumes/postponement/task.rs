@@ -8,6 +8,16 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use k3s_server_appliance::boards::record;
+use k3s_server_appliance::feature_client::{FeatureClient, KeyWatch};
+use k3s_server_base::env::{Clock, host};
+use k3s_server_base::formatting::unix;
+use k3s_server_base::proto::etcdserverpb::{TxnRequest, WatchResponse};
+use k3s_server_base::proto::mvccpb::KeyValue;
+use k3s_server_base::task_health;
+use k3s_server_base::timings::Timings;
+use k3s_server_k3s::objects::Object as _;
+use k3s_server_k3s::objects::schema::{PersistentVolume, PersistentVolumeClaim};
 use tokio::task::JoinSet;
 
 use super::{DEADLINE, Step, next_step};
@@ -15,16 +25,6 @@ use crate::failure::{Context as _, Result};
 use crate::monitor::reading::BoundedState;
 use crate::records::BackupPolicy;
 use crate::state::{Volume, VolumeClusterState};
-use k3s_server_appliance::boards::record;
-use k3s_server_appliance::conditions::formatting::unix;
-use k3s_server_appliance::feature_client::{FeatureClient, KeyWatch};
-use k3s_server_base::env::{Clock, host};
-use k3s_server_base::proto::etcdserverpb::{TxnRequest, WatchResponse};
-use k3s_server_base::proto::mvccpb::KeyValue;
-use k3s_server_base::task_health;
-use k3s_server_base::timings::Timings;
-use k3s_server_k3s::objects::Object as _;
-use k3s_server_k3s::objects::schema::{PersistentVolume, PersistentVolumeClaim};
 
 /// The time between two looks while a last copy or a write is due, and while a pod still uses a
 /// deleted claim.

@@ -4,6 +4,10 @@
 
 use std::collections::BTreeSet;
 
+use k3s_server_appliance::conditions::{Kind, Severity};
+use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::{one_line, size};
+
 use super::problem::Problem;
 use crate::annotations::InvalidAnnotation;
 use crate::old_copies::OldCopy;
@@ -11,9 +15,6 @@ use crate::policy::{self, PolicyChange};
 use crate::records::BackupTarget;
 use crate::restore::advice;
 use crate::state::{Omission, Volume, VolumeClusterState, VolumeHost};
-use k3s_server_appliance::conditions::formatting::{one_line, size};
-use k3s_server_appliance::conditions::{Kind, Severity};
-use k3s_server_base::fix_steps;
 
 /// The number of volumes with old copies above which their records are a warning.
 const OLD_VOLUMES_MAX: usize = 2_000;

@@ -3,6 +3,10 @@
 
 use std::collections::BTreeMap;
 
+use k3s_server_appliance::conditions::{Kind, Severity};
+use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::{size, to_the_minute};
+
 use super::problem::Problem;
 use crate::choice::{self, Candidate};
 use crate::failure::{Result, VolumeFailure};
@@ -13,9 +17,6 @@ use crate::restore::plan::RestoreProgress;
 use crate::restore::selection::is_established;
 use crate::state::{Volume, VolumeClusterState};
 use crate::{apps, changes, old_copies, survey};
-use k3s_server_appliance::conditions::formatting::{size, to_the_minute};
-use k3s_server_appliance::conditions::{Kind, Severity};
-use k3s_server_base::fix_steps;
 
 /// The time for which a new volume that is reserved for a claim may lack its directory.
 const PREPARATION_SECONDS: u64 = 10 * 60;

@@ -7,6 +7,13 @@ mod problem;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use k3s_server_appliance::boards::volume_jobs::unreachable_store_fix;
+use k3s_server_appliance::conditions::{
+    CardCopies, Kind, Severity, VolumeCopy, VolumeOverview, VolumeReport,
+};
+use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::{one_line, to_the_minute};
+
 use self::problem::Problem;
 use crate::activity::{INTERRUPT, RunningJob};
 use crate::failure::{SECOND_TARGET_STEPS, VolumeFailure, VolumeFailureKind};
@@ -15,12 +22,6 @@ use crate::records::{BackupPolicy, BackupTarget, FOUND_WITHOUT_VOLUME, Repositor
 use crate::restore::advice;
 use crate::state::{Volume, VolumeClusterState};
 use crate::{choice, last_copy, new_volumes, policy, schedule};
-use k3s_server_appliance::boards::volume_jobs::unreachable_store_fix;
-use k3s_server_appliance::conditions::formatting::{one_line, to_the_minute};
-use k3s_server_appliance::conditions::{
-    CardCopies, Kind, Severity, VolumeCopy, VolumeOverview, VolumeReport,
-};
-use k3s_server_base::fix_steps;
 
 /// The longest time that a backup may be late, in seconds. It covers a reboot and two retries.
 const GRACE_MAX: u32 = 3_600;

@@ -6,6 +6,10 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::span;
+use k3s_server_k3s::objects::schema::PodSpec;
+
 use super::advice::{self, VolumeRestore};
 use super::command::{RestoreIntent, existing};
 use super::selection::SelectedData;
@@ -14,9 +18,6 @@ use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
 use crate::records::{BackupTarget, DirectoryState, RestoreBasis, RestoreOrder};
 use crate::state::{Volume, VolumeClusterState, VolumeHost};
 use crate::{apps, history, jobs, schedule};
-use k3s_server_appliance::conditions::formatting::span;
-use k3s_server_base::fix_steps;
-use k3s_server_k3s::objects::schema::PodSpec;
 
 /// What a command has done for an app.
 #[derive(Clone, Debug, Default)]

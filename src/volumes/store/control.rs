@@ -9,6 +9,12 @@ use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
 use http::StatusCode;
+use k3s_server_base::env::host;
+use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::one_line;
+use k3s_server_base::proto::etcdserverpb::TxnRequest;
+use k3s_server_cluster::access::{Request, Requester};
+use k3s_server_cluster::token::Password;
 use serde::de::DeserializeOwned;
 
 use super::service::{
@@ -22,16 +28,9 @@ use crate::protocol::{
     VolumeJob, VolumeTask,
 };
 use crate::records::{BackupTarget, BoardSurvey};
-
 use crate::secrets::{self, ClusterKey, digest};
 use crate::state::VolumeClusterState;
 use crate::{apps, budget, jobs, schedule, survey};
-use k3s_server_appliance::conditions::formatting::one_line;
-use k3s_server_base::env::host;
-use k3s_server_base::fix_steps;
-use k3s_server_base::proto::etcdserverpb::TxnRequest;
-use k3s_server_cluster::access::{Request, Requester};
-use k3s_server_cluster::token::Password;
 
 const BODY_BYTES_MAX: usize = 2 << 20;
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);

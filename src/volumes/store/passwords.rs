@@ -7,6 +7,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use k3s_server_base::env::host;
+use k3s_server_base::formatting::one_line;
+use k3s_server_base::timings::Timings;
+
 use super::keyring_backup::KeyringBackup;
 use super::keys::KnownKeys;
 use super::service::{StoreService, blocking};
@@ -16,9 +20,6 @@ use crate::password_files;
 use crate::records::{BackupTarget, Repository};
 use crate::secrets::{ClusterKey, Keyring, PASSWORD_FILE, SealedKeyring};
 use crate::state::{self, VolumeClusterState};
-use k3s_server_appliance::conditions::formatting::one_line;
-use k3s_server_base::env::host;
-use k3s_server_base::timings::Timings;
 
 /// The time between two checks of the keyring's revision, and between attempts after a failure.
 const INTERVAL: Duration = Duration::from_secs(5);

@@ -3,17 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::{one_line, shell_word};
+use k3s_server_base::timings::Timings;
+
 use super::cause::{NodeProblem, OUT_OF_SERVICE, WaitCause};
 use super::list::PodList;
 use super::watch::{PodFacts, WaitingPod};
 use crate::conditions::condition::Kind;
-use crate::conditions::formatting::{one_line, shell_word};
 use crate::conditions::kubernetes::board_of;
 use crate::conditions::tracker::Finding;
 use crate::conditions::volumes::VolumeReport;
 use crate::rollout::RolloutView;
-use k3s_server_base::fix_steps;
-use k3s_server_base::timings::Timings;
 
 /// The time that a pod gets to start, apart from pulling its images, before it is mentioned.
 const START_TIME: Duration = Duration::from_mins(2);

@@ -62,8 +62,8 @@ pub fn one_line(text: &str) -> String {
 }
 
 /// Formats untrusted text as one argument of a shell command.
-pub(super) fn shell_word(text: &str) -> String {
-    k3s_server_base::fix_steps::quoted(&one_line(text))
+pub fn shell_word(text: &str) -> String {
+    crate::fix_steps::quoted(&one_line(text))
 }
 
 #[cfg(test)]
