@@ -12,8 +12,8 @@ const FEATURES: [&str; 7] = [
     "undelete",
     "volumes",
     "appliance/feature_client",
-    "appliance/conditions/apps.rs",
-    "appliance/conditions/pods",
+    "appliance/conditions/checks/apps.rs",
+    "appliance/conditions/checks/pods",
     "appliance/conditions/workloads.rs",
 ];
 

@@ -100,10 +100,10 @@ pub(crate) fn rollout_findings(
     view: &RolloutView,
     differences: &[Difference],
 ) -> Vec<Finding> {
-    let mut findings = super::rollouts::evaluate(view);
-    findings.extend(super::rollouts::overdue(reports));
-    findings.extend(super::k3s_versions::evaluate(reports, view));
-    findings.extend(super::missed_changes::evaluate(differences));
-    findings.extend(super::server_settings::evaluate(reports));
+    let mut findings = super::checks::rollouts::evaluate(view);
+    findings.extend(super::checks::rollouts::overdue(reports));
+    findings.extend(super::checks::k3s_versions::evaluate(reports, view));
+    findings.extend(super::checks::missed_changes::evaluate(differences));
+    findings.extend(super::checks::server_settings::evaluate(reports));
     findings
 }

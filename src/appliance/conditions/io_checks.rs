@@ -21,9 +21,9 @@ use k3s_server_store::mvcc::StoreError;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
-use super::kubernetes::{self, node_of};
+use super::checks::kubernetes::{self, node_of};
+use super::checks::quota::QuotaUsage;
 use super::missing_servers::{self, GivenUp};
-use super::quota::QuotaUsage;
 use super::sections::MissingServers;
 use super::space_by_kind::QuotaWatch;
 use crate::boards::ReportRegistry;
@@ -77,7 +77,7 @@ pub(super) struct SlowFacts {
     /// address.
     pub(super) refuses_at: Option<SocketAddr>,
     pub(super) has_published_token: bool,
-    pub(super) backup_directory: super::backups::DirectoryPlace,
+    pub(super) backup_directory: super::checks::backups::DirectoryPlace,
     pub(super) old_servicelb_namespace: Option<String>,
     /// See [`kubernetes::awaits_first_node`].
     pub(super) awaits_first_node: bool,
@@ -118,12 +118,13 @@ fn stored(
     let alarms = view.alarms()?.into_iter().filter_map(|(_, kind)| AlarmType::try_from(kind).ok());
     let mut facts = SlowFacts { alarms: alarms.collect(), ..SlowFacts::default() };
     facts.joins = record::get(node).ok().and_then(|found| found.value).unwrap_or_default();
-    facts.old_servicelb_namespace = super::setting_needs::old_servicelb_namespace(&view)?;
-    facts.has_published_token = super::published_token::is_in_use(node.env(), &config.db_dir);
+    facts.old_servicelb_namespace = super::checks::setting_needs::old_servicelb_namespace(&view)?;
+    facts.has_published_token =
+        super::checks::published_token::is_in_use(node.env(), &config.db_dir);
     facts.awaits_first_node = kubernetes::awaits_first_node(&view)?;
     let wall = k3s_server_base::formatting::unix(node.env().clock.wall());
-    facts.lost_files = super::lost_files::recent(&config.db_dir, wall);
-    facts.backup_directory = super::backups::DirectoryPlace::of(config);
+    facts.lost_files = super::checks::lost_files::recent(&config.db_dir, wall);
+    facts.backup_directory = super::checks::backups::DirectoryPlace::of(config);
 
     let cluster = RolloutView::shared(&boards.all());
     let own_node = cluster.board(&config.node_name).map_or(&*config.node_name, node_of);

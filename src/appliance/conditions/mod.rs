@@ -3,10 +3,9 @@
 //!
 //! # Structure
 //!
-//! Once a second, [`run`] measures the local server (`sensors`, `io_checks`), checks it
-//! (`local_checks`) and the cluster (`cluster_checks`, `cluster_feature_checks`, `kubernetes`,
-//! `pods`, `probe_checks`, `worker_checks`, `resets`), assigns each finding its start time
-//! (`tracker`), and publishes the result in this server's report (`sections`).
+//! Once a second, [`run`] measures the local server (`sensors`, `io_checks`), checks it and the
+//! cluster (`checks`), assigns each finding its start time (`tracker`), and publishes the result in
+//! this server's report (`sections`).
 //! [`HealthOverview::of`] combines the reports of all servers; both the server and the commands use
 //! it. The [`ConditionMonitor`] keeps the latest overview, 24 hours of statistics for each card
 //! (`history`) and the recent events (`recent`), and publishes the text for logins
@@ -25,53 +24,25 @@
 //! - No description contains a secret, because the status page has no authentication.
 
 mod after_pause;
-mod apps;
-mod backups;
-mod certificate_dates;
-mod cluster_checks;
-mod cluster_feature_checks;
+pub(crate) mod checks;
 mod condition;
 pub(crate) mod groups;
 mod history;
 mod io_checks;
-mod joins;
-mod k3s_support;
-mod k3s_versions;
 mod known_backups;
-mod kubernetes;
-mod local_checks;
 mod login_message;
-mod lost_files;
-mod memory_checks;
 mod metrics;
-pub(crate) mod missed_changes;
 pub mod missing_servers;
 mod monitor;
-mod operating_system;
 mod overview;
-mod pods;
-mod probe_checks;
-mod published_token;
-mod quota;
 mod recent;
-mod registries;
-mod resets;
-pub(crate) mod rollouts;
 mod sections;
-mod security_advice;
 mod sensors;
-mod server_settings;
 mod servers;
-mod setting_needs;
-mod setup_checks;
 mod space_by_kind;
 mod task;
-mod task_checks;
 mod tracker;
-mod unreadable_objects;
 mod volumes;
-mod vxlan;
-mod worker_checks;
 mod workloads;
 
 #[cfg(test)]
@@ -80,7 +51,12 @@ pub(crate) mod examples;
 #[cfg(test)]
 mod released_tests;
 
-pub use cluster_feature_checks::ClusterOverview;
+pub use checks::cluster_feature_checks::ClusterOverview;
+pub use checks::pods::PodList;
+pub use checks::probe_checks::of_local_probe;
+pub use checks::server_settings::keys_agreed_by_servers;
+pub use checks::task_checks::{has_stopped_task, publish_task_conditions};
+pub use checks::vxlan::VxlanMismatch;
 pub(crate) use condition::OF_A_LOST_BOARD;
 pub use condition::{Condition, Kind, Severity};
 pub use groups::ConditionGroup;
@@ -89,17 +65,12 @@ pub use io_checks::{IoCheckInputs, IoCheckResults, run_io_checks};
 pub use known_backups::{KnownBackups, NewestBackup, OwnBackups};
 pub use monitor::{BlockedStartup, ConditionMonitor, MonitorSnapshot};
 pub use overview::HealthOverview;
-pub use pods::PodList;
-pub use probe_checks::of_local_probe;
 pub use recent::RecentEvent;
 pub use sections::{BackupSummary, BoardMeasurements, MissingServers};
-pub use server_settings::keys_agreed_by_servers;
 pub use servers::BoardOverview;
 pub use task::run;
-pub use task_checks::{has_stopped_task, publish_task_conditions};
 pub use tracker::{Finding, limit_per_kind};
 pub use volumes::{CardCopies, VolumeCopy, VolumeOverview, VolumeReport};
-pub use vxlan::VxlanMismatch;
 pub use workloads::{check_workloads, withdraw_workloads};
 
 use k3s_server_base::formatting;

@@ -14,6 +14,7 @@ use k3s_server_cluster::start_check::LackOfSpace;
 use k3s_server_cluster::status::Outage;
 use k3s_server_raft::Member;
 
+use super::checks::{cluster_checks, resets};
 use super::history::{CardHistory, CardUsage, UsageGraph};
 use super::login_message::LoginMessage;
 use super::overview::HealthOverview;
@@ -21,7 +22,6 @@ use super::recent::{self, RecentEvent};
 use super::sections::ConditionsSection;
 use super::servers::own_name;
 use super::tracker::{Finding, FindingTracker};
-use super::{cluster_checks, resets};
 use crate::boards::{ReportedBoard, silence};
 
 /// The number of recent events that are kept.

@@ -3,19 +3,20 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use super::cluster_feature_checks::ClusterOverview;
+use k3s_server_base::timings::Timings;
+use k3s_server_raft::majority;
+
+use super::checks::cluster_feature_checks::ClusterOverview;
+use super::checks::pods::PodList;
+use super::checks::task_checks::TaskConditions;
 use super::condition::{Condition, Kind, OF_A_LOST_BOARD, Severity};
 use super::known_backups::KnownBackups;
-use super::pods::PodList;
 use super::sections::MissingServers;
 use super::sections::{BackupSummary, ConditionsSection};
 use super::servers::{self, BoardOverview};
-use super::task_checks::TaskConditions;
 use super::tracker::Finding;
 use super::volumes::{CardCopies, VolumeOverview, VolumeReport};
 use crate::boards::{K3sState, ReportedBoard};
-use k3s_server_base::timings::Timings;
-use k3s_server_raft::majority;
 
 /// The conditions that are expected on the node that a rollout is currently working on.
 const EXPECTED_DURING_ROLLOUT: [Kind; 8] = [

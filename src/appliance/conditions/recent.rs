@@ -4,7 +4,7 @@ use std::time::Instant;
 
 use k3s_server_base::formatting::{one_line, size};
 
-use super::cluster_feature_checks::ClusterOverview;
+use super::checks::cluster_feature_checks::ClusterOverview;
 use super::condition::{Condition, Kind, Severity};
 use super::overview::HealthOverview;
 use super::servers::BoardOverview;

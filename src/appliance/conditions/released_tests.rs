@@ -1,9 +1,9 @@
 //! Reads and writes the record and the report sections of release 0.10.0 on conditions.
 
+use super::checks::server_settings::ServerSettings;
+use super::checks::task_checks::TaskConditions;
 use super::missing_servers::GivenUp;
 use super::sections::ConditionsSection;
-use super::server_settings::ServerSettings;
-use super::task_checks::TaskConditions;
 use super::{BoardMeasurements, VolumeReport};
 use crate::released_tests::samples::{assert_record_kept, assert_section_kept};
 

@@ -5,8 +5,8 @@ use k3s_server_base::formatting::one_line;
 use k3s_server_base::proto::node::BackupFile;
 use serde::{Deserialize, Serialize};
 
+use super::checks::pods::PodList;
 use super::condition::Condition;
-use super::pods::PodList;
 use crate::boards::ReportSection;
 
 /// A server's measurements of its own hardware, refreshed a few times a minute.

@@ -10,7 +10,7 @@ use k3s_server_raft::Node;
 use k3s_server_settings::config::{Config, Quota};
 use k3s_server_store::mvcc::{KeyRange, ReadTxn, StoreError, StoreView as _};
 
-use super::quota::{GrowthTracker, QuotaUsage};
+use super::checks::quota::{GrowthTracker, QuotaUsage};
 
 /// The time after which the kinds are measured again, unless the size changes earlier.
 const SCAN_INTERVAL: Duration = Duration::from_hours(1);

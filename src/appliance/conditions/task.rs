@@ -12,17 +12,18 @@ use k3s_server_base::timings::Timings;
 use k3s_server_cluster::pki::clock_is_unset;
 use k3s_server_cluster::status::{self, Outage};
 
+use super::after_pause;
+use super::checks::setup_checks;
+use super::checks::{
+    cluster_checks, kubernetes, local_checks, probe_checks, resets, worker_checks,
+};
 use super::io_checks::{IoCheckInputs, SlowFacts};
 use super::monitor::ConditionMonitor;
 use super::overview::HealthOverview;
 use super::sections::{BackupSummary, ConditionsSection, MissingServers};
 use super::sensors::Sensors;
-use super::setup_checks;
 use super::tracker::{Finding, FindingTracker};
 use super::workloads::PodReport;
-use super::{
-    after_pause, cluster_checks, kubernetes, local_checks, probe_checks, resets, worker_checks,
-};
 use crate::boards::faults::{MEASURE_INTERVAL, Restarts, SupplyFault};
 use crate::boards::own_pause::OwnPause;
 use crate::boards::silence::WORKER_UNRESPONSIVE;
@@ -232,14 +233,14 @@ impl Checker {
 
         let mut findings = local_checks::evaluate(&self.facts, &self.own, now);
         findings.extend(resets::data_quarantined(name, slow, node.env().clock.wall()));
-        findings.extend(super::lost_files::finding(name, &slow.lost_files, &findings));
+        findings.extend(super::checks::lost_files::finding(name, &slow.lost_files, &findings));
         if self.sensors.is_volatile {
             findings.push(setup_checks::volatile_datastore(name));
         }
 
         findings
             .extend(setup_checks::names_taken(&boards.own().unwrap_or_default(), self.facts.wall));
-        findings.extend(super::backups::of_server(&backups::seen(), config));
+        findings.extend(super::checks::backups::of_server(&backups::seen(), config));
         findings
     }
 
@@ -259,44 +260,53 @@ impl Checker {
         let facts =
             cluster_checks::ClusterFacts { outage: Outage::of(node), alarms: slow.alarms.clone() };
         let mut findings = cluster_checks::evaluate(&facts, overview, now);
-        findings.extend(super::joins::evaluate(&slow.joins, self.facts.wall));
+        findings.extend(super::checks::joins::evaluate(&slow.joins, self.facts.wall));
         if slow.has_published_token {
-            findings.push(super::published_token::finding());
+            findings.push(super::checks::published_token::finding());
         }
-        findings.extend(super::backups::of_cluster(
+        findings.extend(super::checks::backups::of_cluster(
             &backups::seen(),
             &config.backups,
             slow.backup_directory,
             overview,
         ));
-        findings.extend(slow.quota.iter().map(super::quota::QuotaUsage::finding));
+        findings.extend(slow.quota.iter().map(super::checks::quota::QuotaUsage::finding));
 
         // Rollouts, and what they maintain: versions, settings and certificates.
         findings.extend(overview.shared.evaluate(&self.certificates, time_on));
-        findings.extend(super::rollouts::evaluate(view));
-        findings.extend(super::rollouts::overdue(reports));
-        findings.extend(super::k3s_versions::evaluate(reports, view));
-        findings.extend(super::operating_system::evaluate(&view.boards, &overview.boards, config));
-        findings.extend(super::k3s_support::evaluate(reports, &overview.boards, config));
-        findings.extend(super::server_settings::evaluate(reports));
-        findings.extend(super::vxlan::evaluate(reports));
-        findings
-            .extend(super::certificate_dates::not_yet_valid(&view.boards, |it| time_on(Some(it))));
+        findings.extend(super::checks::rollouts::evaluate(view));
+        findings.extend(super::checks::rollouts::overdue(reports));
+        findings.extend(super::checks::k3s_versions::evaluate(reports, view));
+        findings.extend(super::checks::operating_system::evaluate(
+            &view.boards,
+            &overview.boards,
+            config,
+        ));
+        findings.extend(super::checks::k3s_support::evaluate(reports, &overview.boards, config));
+        findings.extend(super::checks::server_settings::evaluate(reports));
+        findings.extend(super::checks::vxlan::evaluate(reports));
+        findings.extend(super::checks::certificate_dates::not_yet_valid(&view.boards, |it| {
+            time_on(Some(it))
+        }));
 
         // Nodes and pods.
         let nodes = boards.own().unwrap_or_default();
         findings.extend(kubernetes::evaluate(&view.boards, &nodes, slow.awaits_first_node));
-        findings.extend(super::unreadable_objects::evaluate(boards.own().unwrap_or_default()));
+        findings
+            .extend(super::checks::unreadable_objects::evaluate(boards.own().unwrap_or_default()));
         findings.extend(setup_checks::evaluate(&view.boards, &nodes));
         findings.extend(setup_checks::unmanaged_workers(&nodes));
         findings.extend(probe_checks::evaluate(&view.boards));
         findings.extend(worker_checks::evaluate(&view.boards, &overview.conditions));
+        findings.extend(super::checks::setting_needs::evaluate(
+            view,
+            slow.old_servicelb_namespace.as_deref(),
+        ));
         findings
-            .extend(super::setting_needs::evaluate(view, slow.old_servicelb_namespace.as_deref()));
-        findings.extend(super::security_advice::overdue_updates(&view.boards, self.facts.wall));
+            .extend(super::checks::security_advice::overdue_updates(&view.boards, self.facts.wall));
         findings.extend(self.pod_report().findings);
-        findings.extend(super::apps::evaluate(view));
-        findings.extend(super::memory_checks::evaluate(&view.boards));
+        findings.extend(super::checks::apps::evaluate(view));
+        findings.extend(super::checks::memory_checks::evaluate(&view.boards));
 
         findings
     }
@@ -348,8 +358,8 @@ impl Checker {
 
         facts.measurements = self.sensors.measurements(node, backup);
         boards.publish(&facts.measurements);
-        boards.publish(&super::server_settings::ServerSettings::read(config));
-        boards.publish(&super::vxlan::VxlanSection::read());
+        boards.publish(&super::checks::server_settings::ServerSettings::read(config));
+        boards.publish(&super::checks::vxlan::VxlanSection::read());
 
         let supply = self.sensors.supply();
         facts.supply = supply.and_then(|supply| SupplyFault::of(supply, facts.measurements.clock));

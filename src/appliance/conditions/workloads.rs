@@ -2,19 +2,19 @@
 
 use std::time::{Duration, Instant};
 
+use k3s_server_base::env::host;
+use k3s_server_base::task_health;
+use k3s_server_base::timings::Timings;
+use k3s_server_k3s::objects::view::ReadError;
 use serde::{Deserialize, Serialize};
 
-use super::apps::AppWatch;
-use super::pods::{self, PodList, PodWatch};
+use super::checks::apps::AppWatch;
+use super::checks::pods::{self, PodList, PodWatch};
 use super::tracker::Finding;
 use crate::boards::{ReportSection, ReportedBoard};
 use crate::feature_client::{FeatureClient, Leadership};
 use crate::rollout::RolloutView;
 use crate::rollout::apps::AppReport;
-use k3s_server_base::env::host;
-use k3s_server_base::task_health;
-use k3s_server_base::timings::Timings;
-use k3s_server_k3s::objects::view::ReadError;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 

@@ -4,7 +4,8 @@
 use super::board::{Board, Change, RunningJob, topic_of};
 use super::script::{BoardPart, HOUR, Topic};
 use super::world::{IDS_PER_ROLLOUT, Violation, World};
-use crate::conditions::{Kind, rollouts};
+use crate::conditions::Kind;
+use crate::conditions::checks::rollouts;
 use crate::rollout::leader::sequencing;
 use crate::rollout::{JobTask, Origin, PlannedStep, RolloutAction};
 

@@ -3,10 +3,17 @@
 use std::collections::BTreeSet;
 use std::time::UNIX_EPOCH;
 
+use k3s_server_k3s::BoardRole;
+use k3s_server_k3s::shared_settings::entries::BoardEntries;
+use k3s_server_k3s::shared_settings::shared_values::{self, K3sStart};
+use k3s_server_k3s::shared_settings::three_way::AppliedFile;
+use k3s_server_settings::config::{self, EnvVariables, MergedSettings};
+use k3s_server_settings::critical_flags::{ClusterFlags, Flag, FlagValue};
+
 use super::*;
 use crate::boards::K3sState;
 use crate::boards::differences::{Difference, Lack, Resolution};
-use crate::conditions::missed_changes;
+use crate::conditions::checks::missed_changes;
 use crate::reconfigure::{plans, records};
 use crate::rollout::leader::rules::missed_settings;
 use crate::rollout::leader::sequencing::{self, OperatorRequest};
@@ -17,12 +24,6 @@ use crate::rollout::{
     BoardState, EncryptStep, PassScope, Rollout, RolloutAction, RolloutBoard, RolloutPlan,
     RolloutState, RolloutView,
 };
-use k3s_server_k3s::BoardRole;
-use k3s_server_k3s::shared_settings::entries::BoardEntries;
-use k3s_server_k3s::shared_settings::shared_values::{self, K3sStart};
-use k3s_server_k3s::shared_settings::three_way::AppliedFile;
-use k3s_server_settings::config::{self, EnvVariables, MergedSettings};
-use k3s_server_settings::critical_flags::{ClusterFlags, Flag, FlagValue};
 
 const FIRST_DAY: &str = "kubelet-arg: [max-pods=100]";
 const APPLIED: &str = "kubelet-arg: [max-pods=200]";

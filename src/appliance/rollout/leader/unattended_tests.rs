@@ -2,7 +2,7 @@
 
 use super::rules::barring;
 use super::sequencing::OperatorRequest::Resume;
-use crate::conditions::rollouts;
+use crate::conditions::checks::rollouts;
 use crate::rollout::RolloutAction::{self, Reboot, RestartK3s};
 use crate::rollout::WindowState::{Closed, Open};
 use crate::rollout::apps::{AppReport, MissingApp};

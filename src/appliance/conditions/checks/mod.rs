@@ -1,0 +1,31 @@
+//! The checks that raise conditions, with one subject in each file.
+
+pub(crate) mod apps;
+pub(crate) mod backups;
+pub(crate) mod certificate_dates;
+pub(crate) mod cluster_checks;
+pub(crate) mod cluster_feature_checks;
+pub(crate) mod joins;
+pub(crate) mod k3s_support;
+pub(crate) mod k3s_versions;
+pub(crate) mod kubernetes;
+pub(crate) mod local_checks;
+pub(crate) mod lost_files;
+pub(crate) mod memory_checks;
+pub(crate) mod missed_changes;
+pub(crate) mod operating_system;
+pub(crate) mod pods;
+pub(crate) mod probe_checks;
+pub(crate) mod published_token;
+pub(crate) mod quota;
+pub(crate) mod registries;
+pub(crate) mod resets;
+pub(crate) mod rollouts;
+pub(crate) mod security_advice;
+pub(crate) mod server_settings;
+pub(crate) mod setting_needs;
+pub(crate) mod setup_checks;
+pub(crate) mod task_checks;
+pub(crate) mod unreadable_objects;
+pub(crate) mod vxlan;
+pub(crate) mod worker_checks;
