@@ -15,12 +15,6 @@ use std::process::{Child, Command, ExitStatus};
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
-use tokio::io::AsyncWriteExt as _;
-use tokio::net::UnixStream;
-use tokio_util::codec::{FramedRead, LinesCodec};
-
-use crate::features::{self, FeatureSettings, PROCESS_NAME, RECOVERY_TIME};
-use crate::undelete::records::recorder::WriteLimit;
 use k3s_server_api::etcd::ApiSettings;
 use k3s_server_appliance::boards::ReportRegistry;
 use k3s_server_appliance::feature_client::{FeatureMessage, Leadership, MESSAGE_BYTES_MAX};
@@ -33,8 +27,14 @@ use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::pki::ClientPaths;
 use k3s_server_raft::{Node, Role};
 use k3s_server_settings::config::Config;
-use k3s_server_volumes::monitor::{MonitorSettings, StoppedMonitor};
-use k3s_server_volumes::secrets::StoreFacts;
+use k3s_server_volumes::daemon::monitor::{MonitorSettings, StoppedMonitor};
+use k3s_server_volumes::model::secrets::StoreFacts;
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::UnixStream;
+use tokio_util::codec::{FramedRead, LinesCodec};
+
+use crate::features::{self, FeatureSettings, PROCESS_NAME, RECOVERY_TIME};
+use crate::undelete::records::recorder::WriteLimit;
 
 pub(super) const TASK: &str = "run the feature process";
 

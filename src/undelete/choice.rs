@@ -6,7 +6,7 @@ use k3s_server_base::fix_steps::{self, quoted};
 use k3s_server_base::formatting::one_line;
 use k3s_server_k3s::objects::references;
 use k3s_server_settings::config::nearest;
-use k3s_server_volumes::state::VolumeClusterState;
+use k3s_server_volumes::model::state::VolumeClusterState;
 
 use super::deletions;
 use super::differences::{COPY_LABEL, Difference};

@@ -5,9 +5,9 @@ use k3s_server_k3s::objects::json::text;
 use k3s_server_k3s::objects::manifest::Manifest;
 use k3s_server_k3s::objects::schema::PersistentVolume;
 use k3s_server_k3s::objects::volume::{POSTPONED, PROVISIONED_BY};
-use k3s_server_volumes::jobs;
-use k3s_server_volumes::restore::deleted::{self, Completeness, MissingData};
-use k3s_server_volumes::state::VolumeClusterState;
+use k3s_server_volumes::model::state::VolumeClusterState;
+use k3s_server_volumes::rules::jobs;
+use k3s_server_volumes::rules::restore::deleted::{self, Completeness, MissingData};
 use serde_json::Value as Json;
 
 use super::error::{Result, UndeleteError};

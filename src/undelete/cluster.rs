@@ -8,7 +8,7 @@ use k3s_server_k3s::objects::json::text;
 use k3s_server_k3s::objects::manifest::Manifest;
 use k3s_server_k3s::objects::metadata::ObjectType;
 use k3s_server_k3s::service::api_client::{ApiClient, Collection, Detail};
-use k3s_server_volumes::state::VolumeClusterState;
+use k3s_server_volumes::model::state::VolumeClusterState;
 use serde_json::Value as Json;
 
 use super::claims::LiveVolume;

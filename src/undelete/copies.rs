@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use k3s_server_base::fix_steps::quoted;
 use k3s_server_base::formatting::one_line;
 use k3s_server_base::wrap::hanging;
-use k3s_server_volumes::old_copies::{self, OldCopy};
-use k3s_server_volumes::state::VolumeClusterState;
-use k3s_server_volumes::{choice, repository_names};
+use k3s_server_volumes::model::repository_names;
+use k3s_server_volumes::model::state::VolumeClusterState;
+use k3s_server_volumes::rules::choice;
+use k3s_server_volumes::rules::old_copies::{self, OldCopy};
 
 /// The copies of the deleted claims of one namespace.
 #[derive(Debug, Default)]

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use k3s_server_base::fix_steps::quoted;
 use k3s_server_k3s::objects::manifest::Manifest;
 use k3s_server_k3s::objects::references::{first_claim, refers_to};
-use k3s_server_volumes::restore::deleted::{self, Completeness, EarlierData};
-use k3s_server_volumes::state::VolumeClusterState;
+use k3s_server_volumes::model::state::VolumeClusterState;
+use k3s_server_volumes::rules::restore::deleted::{self, Completeness, EarlierData};
 
 use super::claims;
 use super::cluster::Cluster;

@@ -3,7 +3,7 @@
 use std::io;
 
 use k3s_server_k3s::service::api_client::ApiError;
-use k3s_server_volumes::failure::VolumeFailure;
+use k3s_server_volumes::model::failure::VolumeFailure;
 use thiserror::Error;
 
 /// The reason why an app was not brought back, or not all of it.

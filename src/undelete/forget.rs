@@ -9,10 +9,10 @@ use k3s_server_base::wrap::hanging;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_k3s::objects::references::first_claim;
 use k3s_server_k3s::objects::registry::RegistryKey;
+use k3s_server_volumes::model::state::VolumeClusterState;
 use k3s_server_volumes::operator::{Operator, ServerAccess};
-use k3s_server_volumes::restore::command::RestoreCommand;
-use k3s_server_volumes::state::VolumeClusterState;
-use k3s_server_volumes::trial;
+use k3s_server_volumes::rules::restore::command::RestoreCommand;
+use k3s_server_volumes::rules::trial;
 
 use super::contents::Scope;
 use super::copies::{DeletedCopies, volumes_of_deleted_claims};

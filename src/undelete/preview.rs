@@ -4,8 +4,8 @@ use k3s_server_base::fix_steps::quoted;
 use k3s_server_base::formatting::{one_line, size, span, to_the_minute};
 use k3s_server_base::wrap::hanging;
 use k3s_server_k3s::objects::registry::RegistryKey;
-use k3s_server_volumes::choice::Candidate;
-use k3s_server_volumes::restore::deleted::{Completeness, EarlierData, MissingData};
+use k3s_server_volumes::rules::choice::Candidate;
+use k3s_server_volumes::rules::restore::deleted::{Completeness, EarlierData, MissingData};
 
 use super::claims::{ClaimPlan, CopyPlan, VolumeStep};
 use super::contents::ObjectId;

@@ -17,7 +17,7 @@ use k3s_server_k3s::objects::manifest::Manifest;
 use k3s_server_k3s::objects::metadata::{Metadata, ObjectType};
 use k3s_server_k3s::service::api_client::Detail;
 use k3s_server_volumes::operator::{Operator, ServerAccess};
-use k3s_server_volumes::restore::command::RestoreCommand;
+use k3s_server_volumes::rules::restore::command::RestoreCommand;
 use serde_json::{Value as Json, json};
 
 use super::backups::LazyBackups;

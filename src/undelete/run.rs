@@ -11,9 +11,9 @@ use k3s_server_cluster::client::block_on;
 use k3s_server_k3s::objects::manifest::{Allocation, Manifest};
 use k3s_server_k3s::objects::metadata::ObjectType;
 use k3s_server_k3s::service::api_client::{ApiError, Collection, Detail};
+use k3s_server_volumes::model::records::DirectoryState;
 use k3s_server_volumes::operator::{Operator, ServerAccess};
-use k3s_server_volumes::records::DirectoryState;
-use k3s_server_volumes::restore::command::RestoreCommand;
+use k3s_server_volumes::rules::restore::command::RestoreCommand;
 
 use super::backups::LazyBackups;
 use super::claims::{ClaimPlan, VolumeStep};

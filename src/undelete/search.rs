@@ -7,8 +7,8 @@ use std::time::Duration;
 use k3s_server_k3s::objects::references::refers_to;
 use k3s_server_k3s::objects::registry::{self, RegistryKey};
 use k3s_server_k3s::service::api_client::Detail;
-use k3s_server_volumes::restore::deleted::EarlierData;
-use k3s_server_volumes::state::VolumeClusterState;
+use k3s_server_volumes::model::state::VolumeClusterState;
+use k3s_server_volumes::rules::restore::deleted::EarlierData;
 
 use super::backups::LazyBackups;
 use super::charts;

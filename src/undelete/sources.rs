@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use k3s_server_volumes::state::VolumeClusterState;
+use k3s_server_volumes::model::state::VolumeClusterState;
 
 use super::backups::{Backup, LazyBackups};
 use super::cluster::Cluster;

@@ -12,9 +12,9 @@ use k3s_server_k3s::objects::manifest::{Allocation, Manifest};
 use k3s_server_k3s::objects::schema::{PersistentVolume, PersistentVolumeClaim, Pod, SecretObject};
 use k3s_server_k3s::objects::{Object as _, registry, stored};
 use k3s_server_k3s::service::api_client::ApiError;
-use k3s_server_volumes::records::{BackupTarget, Generation, VolumeRecord};
-use k3s_server_volumes::restore::deleted::{Completeness, EarlierData};
-use k3s_server_volumes::state::{ClaimFacts, Volume, VolumeClusterState};
+use k3s_server_volumes::model::records::{BackupTarget, Generation, VolumeRecord};
+use k3s_server_volumes::model::state::{ClaimFacts, Volume, VolumeClusterState};
+use k3s_server_volumes::rules::restore::deleted::{Completeness, EarlierData};
 use serde_json::{Value as Json, json};
 
 use super::claims::{ClaimPlan, LiveVolume, MissingClaim, VolumeStep};

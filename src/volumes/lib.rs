@@ -4,29 +4,15 @@
 //!
 //! Three processes take part. The store and the agent run only once backups have begun.
 //!
-//! - The daemon's [`monitor`] task publishes the state of the backups, and starts the other two.
-//!   Its [`postponement`] task keeps the directory of a deleted claim for a last copy.
+//! - The tasks in [`daemon`] publish the state of the backups, start the other two, and keep the
+//!   directory of a deleted claim for a last copy.
 //! - The [`store`] runs on every server, without privileges and at a low priority. It holds restic
 //!   repositories, hands out jobs, and records their results in the datastore.
 //! - The agent in [`board`] runs as root on a board that has a job, and runs restic in a sandbox.
-//!   [`instant`] makes its copies consistent.
+//!   [`board::instant`] makes its copies consistent.
 //!
-//! [`records`] and [`protocol`] define what is stored and sent, [`state`] reads the cluster, and
-//! [`operator`] and [`policy`] implement `k3s-server volume`. The decisions are pure:
-//!
-//! | module | decides |
-//! |---|---|
-//! | [`history`], [`choice`] | which data of a claim is the newest |
-//! | [`apps`] | which volumes are copied, restored and moved together |
-//! | [`restore`] | the plan of a restore |
-//! | [`schedule`], [`survey`], [`jobs`] | what a board does next, and what its result changes |
-//! | [`new_volumes`], [`last_copy`] | the copies in a volume's first hours, and after its claim |
-//! | [`postponement`] | for how long a deleted claim's directory stays |
-//! | [`activity`] | why a command waits for a board |
-//! | [`retention`] | what may be deleted |
-//! | [`card_space`], [`budget`] | how much the copies on a card take, and which give up space |
-//! | [`old_copies`] | what is kept only until the operator deletes it |
-//! | [`report`] | the conditions and their fixes |
+//! [`model`] defines what is stored and sent, [`rules`] has the decisions, and [`operator`]
+//! implements `k3s-server volume`.
 //!
 //! # Invariants
 //!
@@ -46,58 +32,16 @@
 //! - No reclaim policy is changed, and nothing in Kubernetes waits for a last copy.
 //! - Only the operator deletes a directory, or any other copy that nothing in its place continues.
 
-pub mod card_space;
-pub mod failure;
-pub mod repository_names;
+pub mod model;
 
-pub mod memory;
-pub mod records;
-pub mod store_location;
-
-pub mod annotations;
-pub mod generations;
-pub mod instant;
-pub mod pods;
-pub mod protocol;
-pub mod secrets;
-
-pub mod history;
-pub mod password_files;
-pub mod state;
-
-pub mod activity;
-pub mod last_copy;
-pub mod new_volumes;
-
-pub mod apps;
-pub mod choice;
-pub mod password;
-pub mod routine_writes;
-pub mod sealing;
-
-pub mod changes;
-pub mod policy;
-pub mod retention;
-
-pub mod carry_over;
-pub mod old_copies;
-pub mod schedule;
-
-pub mod budget;
-pub mod jobs;
-pub mod trial;
-
-pub mod restore;
-pub mod survey;
+pub mod rules;
 
 pub mod board;
 pub mod operator;
-pub mod report;
+
 pub mod store;
 
-pub mod monitor;
-
-pub mod postponement;
+pub mod daemon;
 
 #[cfg(test)]
 mod released_tests;

@@ -2,18 +2,18 @@
 
 use std::collections::BTreeSet;
 
-use prost::Message;
-
-use crate::annotations::{BACKUP, EXCLUDE, PAUSE};
-use crate::policy::{self, DueChange, PolicyChange};
-use crate::records::{BackupPolicy, BackupTarget, Generation, VolumeRecord};
-use crate::schedule;
-use crate::secrets::StoreFacts;
-use crate::state::{NO_NODE, Volume, VolumeClusterState, VolumeHost};
-use crate::{apps, report};
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_k3s::objects::schema::*;
 use k3s_server_k3s::objects::{self, Object};
+use prost::Message;
+
+use crate::model::annotations::{BACKUP, EXCLUDE, PAUSE};
+use crate::model::records::{BackupPolicy, BackupTarget, Generation, VolumeRecord};
+use crate::model::secrets::StoreFacts;
+use crate::model::state::{NO_NODE, Volume, VolumeClusterState, VolumeHost};
+use crate::rules::policy::{self, DueChange, PolicyChange};
+use crate::rules::schedule;
+use crate::rules::{apps, report};
 
 pub const HOSTNAME: &str = "kubernetes.io/hostname";
 const SLOT: &str = "home.example/slot";

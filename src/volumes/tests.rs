@@ -2,25 +2,26 @@
 
 use std::time::Duration;
 
-use crate::carry_over::RememberedVolumes;
-use crate::failure::{VolumeFailure, VolumeFailureKind};
-use crate::generations::{self, BASE_TAG, ResticSnapshot, StoredGeneration};
-use crate::pods::ClaimUser;
-use crate::protocol::{JobResult, Retention, SessionRequest, SurveyFinding, VolumeTask};
-use crate::records::{
-    BackupExceptions, BackupPolicy, BackupTarget, BoardSurvey, DirectoryState, Generation,
-    Repository, RestoreBasis, RestoreOrder, SpaceRequest, SpaceStage, VolumeAction,
-    VolumeDirectory, VolumeRecord, VolumeRequest,
-};
-use crate::restore::advice::VolumeRestore;
-use crate::restore::command::{self, GenerationChoice, RestoreCommand};
-use crate::state::{Volume, VolumeClusterState, VolumeHost};
-use crate::{jobs, old_copies, report, retention, schedule, survey};
 use k3s_server_appliance::conditions::Severity;
 use k3s_server_base::proto::etcdserverpb::TxnRequest;
 use k3s_server_base::proto::etcdserverpb::request_op::Request;
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_k3s::objects::schema::{NodeObject, ObjectCondition, Taint};
+
+use crate::model::failure::{VolumeFailure, VolumeFailureKind};
+use crate::model::generations::{self, BASE_TAG, ResticSnapshot, StoredGeneration};
+use crate::model::pods::ClaimUser;
+use crate::model::protocol::{JobResult, Retention, SessionRequest, SurveyFinding, VolumeTask};
+use crate::model::records::{
+    BackupExceptions, BackupPolicy, BackupTarget, BoardSurvey, DirectoryState, Generation,
+    Repository, RestoreBasis, RestoreOrder, SpaceRequest, SpaceStage, VolumeAction,
+    VolumeDirectory, VolumeRecord, VolumeRequest,
+};
+use crate::model::state::{Volume, VolumeClusterState, VolumeHost};
+use crate::rules::carry_over::RememberedVolumes;
+use crate::rules::restore::advice::VolumeRestore;
+use crate::rules::restore::command::{self, GenerationChoice, RestoreCommand};
+use crate::rules::{jobs, old_copies, report, retention, schedule, survey};
 
 const NOW: i64 = 1_800_000_000;
 const HOUR: i64 = 3_600;

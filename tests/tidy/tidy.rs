@@ -21,6 +21,8 @@ use text::{blank_comments_and_strings, blank_test_modules, is_test};
 const TEST_ONLY: &[&str] = &["testkit"];
 /// Packages that are one component. Their modules have no order, but their files form no circle.
 const UNORDERED: &[&str] = &["raft"];
+/// Folders whose `mod.rs` orders its modules, as a `lib.rs` does.
+const ORDERED_FOLDERS: &[&str] = &["volumes/model", "volumes/rules", "volumes/daemon"];
 /// Blank lines and comments do not count, so that the limit does not reward dense code.
 const FUNCTION_LINES_MAX: usize = 70;
 const FILE_LINES_MAX: usize = 1_000;
@@ -55,6 +57,22 @@ fn source_is_tidy() {
     assert!(errors.is_empty(), "\n{}\n", errors.join("\n"));
 }
 
+#[test]
+fn modules_of_a_folder_name_only_earlier_ones() {
+    let mut errors = Vec::new();
+    for folder in ORDERED_FOLDERS.iter().map(|folder| root().join("src").join(folder)) {
+        let declarations = fs::read_to_string(folder.join("mod.rs")).unwrap();
+        let ranks = rows(&declarations);
+        let prefix = format!("crate::{}::", folder.file_name().unwrap().display());
+        for path in text::files(&folder) {
+            let code = blank_comments_and_strings(&fs::read_to_string(&path).unwrap());
+            let relative = path.strip_prefix(&folder).unwrap();
+            check_layers(relative, &blank_test_modules(&code), &prefix, &ranks, &mut errors);
+        }
+    }
+    assert!(errors.is_empty(), "\n{}\n", errors.join("\n"));
+}
+
 fn check(package: &Path, files: &[PathBuf]) -> Vec<String> {
     let library = fs::read_to_string(package.join("lib.rs")).unwrap();
     let ranks = rows(&library);
@@ -68,7 +86,7 @@ fn check(package: &Path, files: &[PathBuf]) -> Vec<String> {
         let code = blank_test_modules(&code);
         check_lengths(relative, &text, &code, &mut errors);
         if !UNORDERED.iter().any(|name| package.ends_with(name)) {
-            check_layers(relative, &code, &ranks, &mut errors);
+            check_layers(relative, &code, "crate::", &ranks, &mut errors);
         }
         if !is_test(relative) && !TEST_ONLY.iter().any(|module| relative.starts_with(module)) {
             modules.add(relative, &code);
@@ -179,21 +197,29 @@ fn body_lines(code: &str) -> Option<usize> {
     None
 }
 
-fn check_layers(path: &Path, code: &str, ranks: &BTreeMap<&str, usize>, errors: &mut Vec<String>) {
+/// `prefix` is the path of the module that contains the ranked ones.
+fn check_layers(
+    path: &Path,
+    code: &str,
+    prefix: &str,
+    ranks: &BTreeMap<&str, usize>,
+    errors: &mut Vec<String>,
+) {
     let first = path.components().next().unwrap().as_os_str().to_str().unwrap();
     let own = first.strip_suffix(".rs").unwrap_or(first);
-    if matches!(own, "lib" | "main" | "build") || TEST_ONLY.contains(&own) || is_test(path) {
+    if matches!(own, "lib" | "mod" | "main" | "build") || TEST_ONLY.contains(&own) || is_test(path)
+    {
         return;
     }
     let Some(&rank) = ranks.get(own) else {
-        errors.push(format!("{}: module `{own}` is not in lib.rs", path.display()));
+        errors.push(format!("{}: module `{own}` is not declared", path.display()));
         return;
     };
-    for (offset, _) in code.match_indices("crate::") {
+    for (offset, _) in code.match_indices(prefix) {
         if code[..offset].ends_with(|c: char| c.is_alphanumeric() || c == '_' || c == '$') {
             continue;
         }
-        for name in named_modules(&code[offset + "crate::".len()..]) {
+        for name in named_modules(&code[offset + prefix.len()..]) {
             let line = code[..offset].matches('\n').count() + 1;
             if TEST_ONLY.contains(&name) {
                 errors.push(format!("{}:{line}: `{name}` is test-only", path.display()));

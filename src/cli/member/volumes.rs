@@ -6,11 +6,11 @@ use std::io::{self, Write};
 use k3s_server_base::formatting::one_line;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::client::ClientTarget;
-use k3s_server_volumes::failure::VolumeFailure;
+use k3s_server_volumes::model::failure::VolumeFailure;
+use k3s_server_volumes::model::state::{Volume, VolumeClusterState};
 use k3s_server_volumes::operator::{Operator, ServerAccess};
-use k3s_server_volumes::restore::advice;
-use k3s_server_volumes::state::{Volume, VolumeClusterState};
-use k3s_server_volumes::{apps, schedule};
+use k3s_server_volumes::rules::restore::advice;
+use k3s_server_volumes::rules::{apps, schedule};
 
 use crate::cli::admin::AdminError;
 

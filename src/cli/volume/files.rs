@@ -7,10 +7,10 @@ use clap::Args;
 use k3s_server_base::fix_steps::quoted_path;
 use k3s_server_base::formatting::{one_line, size, to_the_minute};
 use k3s_server_cluster::client::block_on;
+use k3s_server_volumes::board::instant::ListedNode;
 use k3s_server_volumes::board::{CopyReader, FoundPath};
-use k3s_server_volumes::instant::ListedNode;
-use k3s_server_volumes::restore::command::GenerationChoice;
-use k3s_server_volumes::restore::search::{FileQuery, VolumePath};
+use k3s_server_volumes::rules::restore::command::GenerationChoice;
+use k3s_server_volumes::rules::restore::search::{FileQuery, VolumePath};
 use serde_json::json;
 
 use super::generation::parse_choice;

@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 
-use k3s_server_volumes::restore::command::GenerationChoice;
+use k3s_server_volumes::rules::restore::command::GenerationChoice;
 
 pub(super) fn parse_choice(text: &str) -> Result<GenerationChoice, &'static str> {
     if let Ok(number) = text.parse() {

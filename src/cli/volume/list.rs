@@ -10,12 +10,12 @@ use k3s_server_appliance::conditions::{
 use k3s_server_base::fix_steps;
 use k3s_server_base::formatting::{one_line, size, span, to_the_minute};
 use k3s_server_base::wrap::hanging;
-use k3s_server_volumes::choice::{self, Choice, LiveDirectory};
-use k3s_server_volumes::records::{Generation, Repository};
-use k3s_server_volumes::restore::advice::VolumeRestore;
-use k3s_server_volumes::restore::command::{self, RestoreCommand};
-use k3s_server_volumes::state::VolumeClusterState;
-use k3s_server_volumes::{old_copies, policy, report};
+use k3s_server_volumes::model::records::{Generation, Repository};
+use k3s_server_volumes::model::state::VolumeClusterState;
+use k3s_server_volumes::rules::choice::{self, Choice, LiveDirectory};
+use k3s_server_volumes::rules::restore::advice::VolumeRestore;
+use k3s_server_volumes::rules::restore::command::{self, RestoreCommand};
+use k3s_server_volumes::rules::{old_copies, policy, report};
 use serde_json::{Value as Json, json};
 
 use crate::cli::failure::CommandFailure;

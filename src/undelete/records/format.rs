@@ -19,7 +19,7 @@ use k3s_server_base::proto::etcdserverpb::request_op::Request;
 use k3s_server_base::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RequestOp};
 use k3s_server_k3s::objects::metadata::ObjectType;
 use k3s_server_k3s::objects::registry;
-use k3s_server_volumes::records::DELETION_PREFIX;
+use k3s_server_volumes::model::records::DELETION_PREFIX;
 use prost::Message;
 use serde::{Deserialize, Serialize};
 

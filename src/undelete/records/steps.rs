@@ -12,8 +12,8 @@ use k3s_server_base::proto::etcdserverpb::TxnRequest;
 use k3s_server_base::timings::Timings;
 use k3s_server_k3s::objects::view::{DatastoreView, KeySpan, ReadError};
 use k3s_server_k3s::objects::{self, registry};
-use k3s_server_volumes::new_volumes;
-use k3s_server_volumes::records::{RECORD_PREFIX, VolumeRecord};
+use k3s_server_volumes::model::records::{RECORD_PREFIX, VolumeRecord};
+use k3s_server_volumes::rules::new_volumes;
 
 use super::backlog::Backlog;
 use super::format::{self, Cursor, Deletion, INDEX_PREFIX};

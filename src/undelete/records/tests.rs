@@ -17,7 +17,7 @@ use k3s_server_base::types::Revision;
 use k3s_server_k3s::objects::view::DatastoreView;
 use k3s_server_k3s::objects::{self, registry, stored};
 use k3s_server_store::mvcc::{DrainOn, KeyRange, RevisionPosition, Store, StoreOptions};
-use k3s_server_volumes::records::{
+use k3s_server_volumes::model::records::{
     BackupTarget, DELETION_CURSOR_KEY, Generation, RECORD_PREFIX, VolumeRecord,
 };
 use prost::Message as _;

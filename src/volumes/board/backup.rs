@@ -12,11 +12,13 @@ use super::directories::Measurement;
 use super::lineage::{self, Lineage};
 use super::restic::SandboxAccess;
 use super::{directories, needed_space, survey};
-use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
-use crate::generations::{self, StoredGeneration};
-use crate::protocol::{BackupOccasion, BackupTask, JobResult, SessionRequest, VolumeJob};
-use crate::records::Generation;
-use crate::{history, instant, memory, new_volumes};
+use crate::board::{instant, memory};
+use crate::model::failure::{Result, VolumeFailure, VolumeFailureKind};
+use crate::model::generations::{self, StoredGeneration};
+use crate::model::history;
+use crate::model::protocol::{BackupOccasion, BackupTask, JobResult, SessionRequest, VolumeJob};
+use crate::model::records::Generation;
+use crate::rules::new_volumes;
 
 /// Every so many backups, one of [`CHECK_PARTS`] parts of the repository is read and verified: all
 /// of it in a week, at the default interval. restic would otherwise keep referring to damaged data.

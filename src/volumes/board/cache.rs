@@ -7,10 +7,10 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
 use super::lineage;
-use crate::failure::{Context as _, Result};
-use crate::instant::{self, FreeSpace};
-use crate::protocol::{SessionRequest, VolumeJob};
-use crate::records::BackupTarget;
+use crate::board::instant::{self, FreeSpace};
+use crate::model::failure::{Context as _, Result};
+use crate::model::protocol::{SessionRequest, VolumeJob};
+use crate::model::records::BackupTarget;
 
 /// The share of a file system that must be free for a cache.
 const CACHE_RESERVE_PERCENT: u64 = 15;

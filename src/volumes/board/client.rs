@@ -15,17 +15,6 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use rustls::pki_types::CertificateDer;
-use rustls::{ClientConfig, ClientConnection};
-use serde::Serialize;
-use serde::de::DeserializeOwned;
-use ureq::Agent;
-
-use crate::failure::{Context as _, Result, VolumeFailure};
-use crate::protocol::{
-    JobResult, LAST_FAILURE, RepositorySession, RequestProgress, SessionRequest, VolumeJob,
-    store_address,
-};
 use k3s_server_appliance::boards::volume_jobs::{
     AgentRequest, UnreachableStores, unreachable_store_fix,
 };
@@ -35,6 +24,17 @@ use k3s_server_cluster::access::REPOSITORY_PATH;
 use k3s_server_cluster::pki::{self, CertificateClock, CertificateIdentity, CertificateRole};
 use k3s_server_cluster::token::AuthorityHash;
 use k3s_server_host::http_client::{self, TrustedCertificates};
+use rustls::pki_types::CertificateDer;
+use rustls::{ClientConfig, ClientConnection};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use ureq::Agent;
+
+use crate::model::failure::{Context as _, Result, VolumeFailure};
+use crate::model::protocol::{
+    JobResult, LAST_FAILURE, RepositorySession, RequestProgress, SessionRequest, VolumeJob,
+    store_address,
+};
 
 const CALL_TIMEOUT: Duration = Duration::from_mins(1);
 

@@ -10,13 +10,14 @@ use super::client::JobLink;
 use super::fetch::RESERVE_PERCENT;
 use super::lineage;
 use super::restic::{Restic, SandboxAccess};
-use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
-use crate::generations::{self, BASE_TAG, ResticSnapshot};
-use crate::instant::{
-    self, BaseReuse, Capture, Excludes, FreeSpace, Pods, StagedChanges, TreeScan, VOLUME,
+use crate::board::instant::{
+    self, BaseReuse, Capture, Excludes, FreeSpace, Pods, StagedChanges, TreeScan,
 };
-use crate::protocol::{BackupTask, SessionRequest};
-use crate::retention::DeletableSnapshots;
+use crate::model::failure::{Result, VolumeFailure, VolumeFailureKind};
+use crate::model::generations::{self, BASE_TAG, ResticSnapshot};
+use crate::model::protocol::{BackupTask, SessionRequest};
+use crate::model::snapshot_paths::VOLUME;
+use crate::rules::retention::DeletableSnapshots;
 
 /// The passes of one attempt. A pass is repeated if what changed meanwhile cannot be staged. The
 /// next one reads only that, so less changes.

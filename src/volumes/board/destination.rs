@@ -18,9 +18,10 @@ use rustix::fs::{CWD, RenameFlags};
 
 use super::fetch::{self, RESERVE_PERCENT};
 use super::open_generation::OpenGeneration;
-use crate::failure::{Context as _, Result, VolumeFailure};
-use crate::instant::{self, FreeSpace, VOLUME};
-use crate::restore::search::VolumePath;
+use crate::board::instant::{self, FreeSpace};
+use crate::model::failure::{Context as _, Result, VolumeFailure};
+use crate::model::snapshot_paths::VOLUME;
+use crate::rules::restore::search::VolumePath;
 
 /// The name of the subdirectory. No copy has such a name at its top.
 const STAGING: &str = ".k3s-server.partial";

@@ -15,12 +15,12 @@ use sha2::{Digest as _, Sha256};
 
 use super::lineage::{self, Lineage, OWN_PREFIX};
 use super::{encryption, location};
-use crate::failure::{Result, VolumeFailure};
-use crate::history;
-use crate::instant::FreeSpace;
-use crate::protocol::VolumeJob;
-use crate::records::{DirectoryState, VolumeDirectory};
-use crate::survey::DIRECTORIES_MAX;
+use crate::board::instant::FreeSpace;
+use crate::model::failure::{Result, VolumeFailure};
+use crate::model::history;
+use crate::model::protocol::VolumeJob;
+use crate::model::records::{DirectoryState, VolumeDirectory};
+use crate::rules::survey::DIRECTORIES_MAX;
 
 /// The facts about all files of a directory.
 pub(super) struct Measurement {

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags};
 
 use super::lineage;
-use crate::failure::{Result, VolumeFailureKind};
-use crate::instant;
-use crate::protocol::{BackupTask, VolumeJob};
+use crate::board::instant;
+use crate::model::failure::{Result, VolumeFailureKind};
+use crate::model::protocol::{BackupTask, VolumeJob};
 
 /// cryptsetup begins the UUID of each of its devices with this; see its `lib/libdevmapper.c`.
 const CRYPTSETUP: &str = "CRYPT-";

@@ -11,10 +11,11 @@ use k3s_server_base::formatting::size;
 use super::client::JobLink;
 use super::restic::{Restic, RestoredSnapshot};
 use super::{omissions, sandbox};
-use crate::failure::{Context as _, Result, VolumeFailure};
-use crate::generations::{ResticSnapshot, StoredGeneration};
-use crate::instant::{self, FreeSpace, ListedNode, REMOVED, SPARSE, SparseFile, VOLUME};
-use crate::records::Generation;
+use crate::board::instant::{self, FreeSpace, ListedNode, REMOVED, SPARSE, SparseFile};
+use crate::model::failure::{Context as _, Result, VolumeFailure};
+use crate::model::generations::{ResticSnapshot, StoredGeneration};
+use crate::model::records::Generation;
+use crate::model::snapshot_paths::VOLUME;
 
 /// The share of a file system that a restore leaves free. The kubelet evicts pods at 5 to 10 %.
 pub(super) const RESERVE_PERCENT: u64 = 10;
@@ -132,7 +133,7 @@ pub(super) fn restore_snapshots(
     let devices = selection.devices;
     let mut skipped = selection.excludes.clone();
     let sparse_paths = selection.sparse.iter().flat_map(|file| &file.paths);
-    skipped.extend(sparse_paths.map(|path| instant::exclude_pattern(path)));
+    skipped.extend(sparse_paths.map(|path| crate::model::snapshot_paths::exclude_pattern(path)));
 
     restic.restore(&RestoredSnapshot { id: base, devices }, staging, &skipped, watch)?;
     sandbox::remove_listed(staging, &restic.dump(&stored.changes, &format!("/{REMOVED}"))?)?;

@@ -7,23 +7,24 @@ use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-use super::client::{JobLink, StoreClient};
-use super::destination::Destination;
-use super::open_generation::OpenGeneration;
-use super::restic::{ListingDepth, Restic};
-use crate::choice::{Candidate, Source};
-use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
-use crate::generations::{self, ResticSnapshot};
-use crate::instant::ListedNode;
-use crate::protocol::{SessionRequest, VolumeJob};
-use crate::records::BackupTarget;
-use crate::restore::search::FileQuery;
-use crate::secrets;
-use crate::state::VolumeClusterState;
 use k3s_server_appliance::boards;
 use k3s_server_appliance::boards::volume_jobs::{AgentRequest, UnreachableStores};
 use k3s_server_base::env::host;
 use k3s_server_cluster::client::ClientTarget;
+
+use super::client::{JobLink, StoreClient};
+use super::destination::Destination;
+use super::open_generation::OpenGeneration;
+use super::restic::{ListingDepth, Restic};
+use crate::board::instant::ListedNode;
+use crate::model::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
+use crate::model::generations::{self, ResticSnapshot};
+use crate::model::protocol::{SessionRequest, VolumeJob};
+use crate::model::records::BackupTarget;
+use crate::model::secrets;
+use crate::model::state::VolumeClusterState;
+use crate::rules::choice::{Candidate, Source};
+use crate::rules::restore::search::FileQuery;
 
 /// The cluster's copies, as the server that runs the command can read them.
 pub struct CopyReader {

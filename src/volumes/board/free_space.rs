@@ -1,4 +1,4 @@
-//! Carries out one step that frees space on this server's card. `budget` decides on the steps.
+//! Carries out one step that frees space on this server's card. `card_limit` decides on the steps.
 
 use std::collections::BTreeSet;
 
@@ -9,10 +9,12 @@ use k3s_server_base::formatting::to_the_minute;
 use super::client::JobLink;
 use super::restic::Restic;
 use super::survey;
-use crate::failure::Result;
-use crate::generations::{self, ResticSnapshot};
-use crate::protocol::{JobResult, PruningStep, PruningTask, SessionRequest, UNUSED_PERCENT_MAX};
-use crate::retention::DeletableSnapshots;
+use crate::model::failure::Result;
+use crate::model::generations::{self, ResticSnapshot};
+use crate::model::protocol::{
+    JobResult, PruningStep, PruningTask, SessionRequest, UNUSED_PERCENT_MAX,
+};
+use crate::rules::retention::DeletableSnapshots;
 
 /// Does a step, and returns its result with the generations that the repository has afterwards.
 pub(super) fn run(link: &JobLink<'_>, task: &PruningTask) -> JobResult {

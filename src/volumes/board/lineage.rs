@@ -15,15 +15,15 @@ use std::time::SystemTime;
 
 use jiff::Timestamp;
 use jiff::civil::DateTime;
+use k3s_server_base::env::{host, small_file};
+use k3s_server_cluster::client::block_on;
 use serde::{Deserialize, Serialize};
 
 use super::location;
-use crate::failure::{Context as _, Result};
-use crate::history;
-use crate::protocol::VolumeJob;
-use crate::records::REPLACED;
-use k3s_server_base::env::{host, small_file};
-use k3s_server_cluster::client::block_on;
+use crate::model::failure::{Context as _, Result};
+use crate::model::history;
+use crate::model::protocol::VolumeJob;
+use crate::model::records::REPLACED;
 
 /// The start of the names of the agent's own entries, beside a volume and inside a mount point.
 pub(super) const OWN_PREFIX: &str = ".k3s-server";

@@ -4,10 +4,11 @@ use serde::Deserialize;
 
 use super::copy::{HOST, VolumeCopy};
 use super::restic::SandboxAccess;
-use crate::failure::{Result, VolumeFailureKind};
-use crate::generations;
-use crate::instant::{Excludes, VOLUME};
-use crate::protocol::SpaceCheck;
+use crate::board::instant::Excludes;
+use crate::model::failure::{Result, VolumeFailureKind};
+use crate::model::generations;
+use crate::model::protocol::SpaceCheck;
+use crate::model::snapshot_paths::VOLUME;
 
 /// The space for a generation's two snapshots, their index, and the directories of new packs.
 const GENERATION_OVERHEAD: u64 = 256 << 10;

@@ -5,10 +5,10 @@ use std::path::{Path, PathBuf};
 
 use super::fetch::{self, Needs, NeedsCounter, Selection};
 use super::restic::{ListingDepth, Restic};
-use crate::failure::{Context as _, Result};
-use crate::generations::{ResticSnapshot, StoredGeneration};
-use crate::instant::{FreeSpace, ListedNode, REMOVED};
-use crate::restore::search::VolumePath;
+use crate::board::instant::{FreeSpace, ListedNode, REMOVED};
+use crate::model::failure::{Context as _, Result};
+use crate::model::generations::{ResticSnapshot, StoredGeneration};
+use crate::rules::restore::search::VolumePath;
 
 /// A generation whose repository has a session.
 pub(super) struct OpenGeneration<'a> {

@@ -8,18 +8,18 @@ use std::fs::{self, DirBuilder, File, FileTimes};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
 
+use k3s_server_base::hardware;
 use rustix::fs::{CWD, RenameFlags};
 
 use super::directories;
 use super::fetch::sync;
 use super::lineage::{self, Exchange, Lineage, OWN_PREFIX};
 use super::location::is_mount_point;
-use crate::failure::{Context as _, Result};
-use crate::instant;
-use crate::protocol::VolumeJob;
-use crate::records::REPLACED;
-use crate::retention::ForgottenDirectory;
-use k3s_server_base::hardware;
+use crate::board::instant;
+use crate::model::failure::{Context as _, Result};
+use crate::model::protocol::VolumeJob;
+use crate::model::records::REPLACED;
+use crate::rules::retention::ForgottenDirectory;
 
 /// Returns the directory in which a restore is prepared. It is on the volume's file system.
 pub(super) fn staging(job: &VolumeJob) -> PathBuf {

@@ -14,12 +14,14 @@ use super::client::{JobLink, StoreSession};
 use super::omissions::{self, RestoreErrors};
 pub(super) use super::sandbox::SandboxAccess;
 use super::sandbox::{self, find_program};
-use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind, is_report_of_damage};
-use crate::generations::ResticSnapshot;
-use crate::instant::{ListedNode, RESTORED_ATTRIBUTES, SparseFile};
-use crate::memory;
-use crate::protocol::{RepositoryFacts, SessionRequest};
-use crate::retention::DeletableSnapshots;
+use crate::board::instant::{ListedNode, RESTORED_ATTRIBUTES, SparseFile};
+use crate::board::memory;
+use crate::model::failure::{
+    Context as _, Result, VolumeFailure, VolumeFailureKind, is_report_of_damage,
+};
+use crate::model::generations::ResticSnapshot;
+use crate::model::protocol::{RepositoryFacts, SessionRequest};
+use crate::rules::retention::DeletableSnapshots;
 
 /// The number of failed requests after which restic is stopped. By itself, restic 0.17 and later
 /// would retry each request for 15 minutes.

@@ -17,11 +17,12 @@ use super::fetch::{copy_directory, fetch, sync};
 use super::lineage::{self, Lineage};
 use super::restic::Restic;
 use super::{directories, location, replace};
-use crate::failure::{Result, VolumeFailureKind};
-use crate::instant::{self, VOLUME, remove_tree};
-use crate::protocol::{JobResult, SessionRequest, VolumeJob, VolumeTask};
-use crate::records::{Generation, RestoreOrder};
-use crate::{generations, history};
+use crate::board::instant::{self, remove_tree};
+use crate::model::failure::{Result, VolumeFailureKind};
+use crate::model::protocol::{JobResult, SessionRequest, VolumeJob, VolumeTask};
+use crate::model::records::{Generation, RestoreOrder};
+use crate::model::snapshot_paths::VOLUME;
+use crate::model::{generations, history};
 
 /// The state of one volume's restore.
 enum Prepared {

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 
-use crate::failure::{Context as _, Result, VolumeFailureKind};
+use crate::model::failure::{Context as _, Result, VolumeFailureKind};
 
 /// The capabilities to read every file, and those to restore owners and modes as well.
 const READING: [&str; 1] = ["dac_override"];

@@ -4,20 +4,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use k3s_server_base::announce;
+use k3s_server_base::events::EventId;
+
 use super::client::{JobLink, StoreClient};
 use super::directories::Inspection;
 use super::restic::Restic;
 use super::{directories, lineage, location, replace};
-use crate::failure::{Result, VolumeFailureKind};
-use crate::generations::{self, ResticSnapshot};
-use crate::history;
-use crate::protocol::{
+use crate::model::failure::{Result, VolumeFailureKind};
+use crate::model::generations::{self, ResticSnapshot};
+use crate::model::history;
+use crate::model::protocol::{
     RepositoryContent, SessionRequest, SurveyFinding, SurveyJob, SurveyedTarget, VolumeJob,
 };
-use crate::retention::{DeletableSnapshots, ForgottenDirectory};
-use crate::survey::needs_report;
-use k3s_server_base::announce;
-use k3s_server_base::events::EventId;
+use crate::rules::retention::{DeletableSnapshots, ForgottenDirectory};
+use crate::rules::survey::needs_report;
 
 /// Returns what a record stores about a repository with these snapshots.
 pub(super) fn content(snapshots: &[ResticSnapshot]) -> RepositoryContent {

@@ -7,11 +7,11 @@ use k3s_server_base::formatting::size;
 
 use super::requests::{ClusterAccess, Operator};
 use super::reservation::{NeededBoards, ReservedFor};
-use crate::failure::{Result, SECOND_TARGET_STEPS, VolumeFailure, VolumeFailureKind};
-use crate::records::{BackupExceptions, BackupTarget, Repository, VolumeAction};
-use crate::restore::{advice, command};
-use crate::state::{Volume, VolumeClusterState};
-use crate::{apps, schedule, trial};
+use crate::model::failure::{Result, SECOND_TARGET_STEPS, VolumeFailure, VolumeFailureKind};
+use crate::model::records::{BackupExceptions, BackupTarget, Repository, VolumeAction};
+use crate::model::state::{Volume, VolumeClusterState};
+use crate::rules::restore::{advice, command};
+use crate::rules::{apps, schedule, trial};
 
 /// The reason for a requested backup.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -6,12 +6,12 @@ use std::collections::BTreeSet;
 use k3s_server_base::formatting::size;
 
 use super::requests::{ClusterAccess, Operator, SURVEY_TIMEOUT};
-use crate::activity::BusyBoard;
-use crate::failure::{Result, VolumeFailure};
-use crate::old_copies::{self, OldCopy, OldData};
-use crate::restore::command;
-use crate::state::VolumeClusterState;
-use crate::{choice, survey, trial};
+use crate::model::failure::{Result, VolumeFailure};
+use crate::model::state::VolumeClusterState;
+use crate::rules::activity::BusyBoard;
+use crate::rules::old_copies::{self, OldCopy, OldData};
+use crate::rules::restore::command;
+use crate::rules::{choice, survey, trial};
 
 /// The arguments of `volume forget`.
 #[derive(Clone, Debug, Default)]

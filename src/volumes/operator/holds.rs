@@ -7,15 +7,15 @@
 use std::collections::BTreeSet;
 
 use super::requests::{ClusterAccess, Operator, VOLUMES_PER_WRITE};
-use crate::changes::VolumeChanges;
-use crate::failure::{Result, VolumeFailure};
-use crate::records::{DirectoryState, HoldScope};
-use crate::restore::advice::{self, VolumeRestore};
-use crate::restore::command::RestoreCommand;
-use crate::restore::plan::{RestoreProgress, RestoreStep};
-use crate::restore::selection::is_established;
-use crate::state::{Volume, VolumeClusterState};
-use crate::{apps, choice, jobs, schedule};
+use crate::model::failure::{Result, VolumeFailure};
+use crate::model::records::{DirectoryState, HoldScope};
+use crate::model::state::{Volume, VolumeClusterState};
+use crate::rules::changes::VolumeChanges;
+use crate::rules::restore::advice::{self, VolumeRestore};
+use crate::rules::restore::command::RestoreCommand;
+use crate::rules::restore::plan::{RestoreProgress, RestoreStep};
+use crate::rules::restore::selection::is_established;
+use crate::rules::{apps, choice, jobs, schedule};
 
 /// The seconds for which a command waits until pods have ended or can start. K3s may be starting.
 pub(super) const STOP_TIMEOUT: u64 = 600;

@@ -11,13 +11,15 @@ use k3s_server_base::proto::etcdserverpb::TxnRequest;
 use k3s_server_cluster::client::ClientTarget;
 
 use super::reservation::{NeededBoards, OwnReservation, ReservedFor};
-use crate::activity::{BusyBoard, RunningJob};
-use crate::changes::{HOLD_TIMEOUT, VolumeChanges};
-use crate::failure::{Context as _, Result, VolumeFailure};
-use crate::records::{RestoreStage, START_TIMEOUT, SurveyRequest, VolumeAction, VolumeRequest};
-use crate::restore::command;
-use crate::state::{self, VolumeClusterState};
-use crate::{choice, jobs, schedule, survey};
+use crate::model::failure::{Context as _, Result, VolumeFailure};
+use crate::model::records::{
+    RestoreStage, START_TIMEOUT, SurveyRequest, VolumeAction, VolumeRequest,
+};
+use crate::model::state::{self, VolumeClusterState};
+use crate::rules::activity::{BusyBoard, RunningJob};
+use crate::rules::changes::{HOLD_TIMEOUT, VolumeChanges};
+use crate::rules::restore::command;
+use crate::rules::{choice, jobs, schedule, survey};
 
 const POLL: Duration = Duration::from_millis(500);
 

@@ -5,11 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::changes::HOLD_TIMEOUT;
-use crate::records::{Reservation, START_TIMEOUT, SurveyRequest};
-use crate::restore::plan::{RestorePlan, RestoreStep};
-use crate::state::{Volume, VolumeClusterState};
-use crate::survey;
+use crate::model::records::{Reservation, START_TIMEOUT, SurveyRequest};
+use crate::model::state::{Volume, VolumeClusterState};
+use crate::rules::changes::HOLD_TIMEOUT;
+use crate::rules::restore::plan::{RestorePlan, RestoreStep};
+use crate::rules::survey;
 
 /// The seconds after which a command renews its reservation.
 const RENEW_AFTER: u64 = HOLD_TIMEOUT / 4;

@@ -3,20 +3,23 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use k3s_server_base::fix_steps::quoted;
+
 use super::backup::BackupPurpose;
 use super::holds::{STOP_TIMEOUT, would_be_stopped};
 use super::requests::{ClusterAccess, Operator, StateRead};
 use super::reservation::{NeededBoards, ReservedFor};
 use super::waiting::BoardsFree;
-use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
-use crate::records::{RestoreOrder, VolumeAction};
-use crate::restore::advice::{self, VolumeRestore};
-use crate::restore::command::{RestoreCommand, RestoreIntent, existing, fix_for_deleted_app};
-use crate::restore::plan::{RestorePlan, RestoreProgress, RestoreStep};
-use crate::restore::selection::is_established;
-use crate::state::{Volume, VolumeClusterState};
-use crate::{apps, choice};
-use k3s_server_base::fix_steps::quoted;
+use crate::model::failure::{Result, VolumeFailure, VolumeFailureKind};
+use crate::model::records::{RestoreOrder, VolumeAction};
+use crate::model::state::{Volume, VolumeClusterState};
+use crate::rules::restore::advice::{self, VolumeRestore};
+use crate::rules::restore::command::{
+    RestoreCommand, RestoreIntent, existing, fix_for_deleted_app,
+};
+use crate::rules::restore::plan::{RestorePlan, RestoreProgress, RestoreStep};
+use crate::rules::restore::selection::is_established;
+use crate::rules::{apps, choice};
 
 /// The number of times that a restore is planned again after its premises have failed.
 const REPLANS_MAX: u32 = 2;

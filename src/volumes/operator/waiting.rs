@@ -2,11 +2,11 @@
 
 use super::requests::{ClusterAccess, Operator, SURVEY_TIMEOUT, WaitNotices, unresponsive};
 use super::reservation::{NeededBoards, ReservedFor};
-use crate::activity::{BusyBoard, RunningJob};
-use crate::failure::{Result, VolumeFailure};
-use crate::records::{START_TIMEOUT, SurveyRequest};
-use crate::state::VolumeClusterState;
-use crate::survey;
+use crate::model::failure::{Result, VolumeFailure};
+use crate::model::records::{START_TIMEOUT, SurveyRequest};
+use crate::model::state::VolumeClusterState;
+use crate::rules::activity::{BusyBoard, RunningJob};
+use crate::rules::survey;
 
 /// The end of a wait.
 #[derive(PartialEq, Eq)]

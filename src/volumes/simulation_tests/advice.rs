@@ -1,8 +1,9 @@
 //! Fixed sequences in which the owner follows the printed advice, and must lose no data by it.
 
-use super::{Owner, first_command, terminal};
-use crate::{old_copies, report};
 use k3s_server_appliance::conditions::{ConditionGroup, Kind};
+
+use super::{Owner, first_command, terminal};
+use crate::rules::{old_copies, report};
 
 /// Runs a command that must succeed, and returns its output.
 fn run(owner: &mut Owner, line: &str) -> String {

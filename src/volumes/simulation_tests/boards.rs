@@ -6,17 +6,18 @@ use std::path::Path;
 
 use super::deletions::DAY;
 use super::world::{Directory, Fault, Repositories, World, path_of};
-use crate::changes::{self, VolumeChanges};
-use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
-use crate::generations::{BASE_TAG, ResticSnapshot, StoredGeneration};
-use crate::protocol::{
+use crate::model::failure::{Result, VolumeFailure, VolumeFailureKind};
+use crate::model::generations::{BASE_TAG, ResticSnapshot, StoredGeneration};
+use crate::model::protocol::{
     BackupTask, JobResult, RepositoryContent, SurveyFinding, SurveyJob, VolumeJob, VolumeTask,
 };
-use crate::records::{
+use crate::model::records::{
     BackupTarget, DirectoryState, Generation, Repository, RestoreOrder, VolumeDirectory,
 };
-use crate::retention::{DeletableRepository, DeletableSnapshots, ForgottenDirectory};
-use crate::{apps, generations, history, jobs, old_copies, retention, schedule, survey};
+use crate::model::{generations, history};
+use crate::rules::changes::{self, VolumeChanges};
+use crate::rules::retention::{DeletableRepository, DeletableSnapshots, ForgottenDirectory};
+use crate::rules::{apps, jobs, old_copies, retention, schedule, survey};
 
 /// The point at which a job loses its power.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,14 +1,15 @@
 //! Commands in the simulated cluster while one board runs a backup that never ends.
 
+use k3s_server_appliance::conditions::Kind;
+
 use super::scenarios::reinstalled;
 use super::world::World;
 use super::{Owner, first_command, terminal};
-use crate::activity::INTERRUPT;
-use crate::changes::HOLD_TIMEOUT;
-use crate::protocol::VolumeTask;
-use crate::records::Reservation;
-use crate::{report, schedule};
-use k3s_server_appliance::conditions::Kind;
+use crate::model::protocol::VolumeTask;
+use crate::model::records::Reservation;
+use crate::rules::activity::INTERRUPT;
+use crate::rules::changes::HOLD_TIMEOUT;
+use crate::rules::{report, schedule};
 
 const PHOTOS: &str = "media/photos";
 const RESTORE: &str = "restore shop/data --from shop/data --restart";

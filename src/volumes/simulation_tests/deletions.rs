@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::world::World;
-use crate::records::{BackupTarget, Generation};
+use crate::model::records::{BackupTarget, Generation};
 
 pub const DAY: i64 = 86_400;
 

@@ -31,17 +31,17 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-
-use self::boards::PowerCut;
-use self::deletions::DAY;
-use self::world::{APPS, Card, Fault, World, Writes};
-use crate::records::BackupTarget;
-use crate::state::VolumeClusterState;
-use crate::{carry_over, report};
 use k3s_server_appliance::conditions::{Condition, Kind};
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_k3s::objects::Object as _;
 use k3s_server_k3s::objects::schema::Pod;
+
+use self::boards::PowerCut;
+use self::deletions::DAY;
+use self::world::{APPS, Card, Fault, World, Writes};
+use crate::model::records::BackupTarget;
+use crate::model::state::VolumeClusterState;
+use crate::rules::{carry_over, report};
 
 const SEEDS: u64 = 12;
 const STEPS: usize = 40;

@@ -1,7 +1,7 @@
 //! Fixed sequences in the simulated cluster, for commands that could discard an app's data.
 
 use super::{Owner, first_command, terminal};
-use crate::failure::Result;
+use crate::model::failure::Result;
 
 const DATA: &str = "shop/data";
 

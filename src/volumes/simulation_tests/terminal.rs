@@ -4,16 +4,17 @@ use std::future::pending;
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
+use k3s_server_base::proto::etcdserverpb::TxnRequest;
+
 use super::boards::PowerCut;
 use super::world::{Fault, World};
-use crate::activity::INTERRUPT;
-use crate::failure::Result;
-use crate::old_copies::OldData;
+use crate::model::failure::Result;
+use crate::model::protocol::VolumeTask;
+use crate::model::state::VolumeClusterState;
 use crate::operator::{ClusterAccess, ForgetCommand, Operator, StateRead};
-use crate::protocol::VolumeTask;
-use crate::restore::command::{GenerationChoice, RestoreCommand};
-use crate::state::VolumeClusterState;
-use k3s_server_base::proto::etcdserverpb::TxnRequest;
+use crate::rules::activity::INTERRUPT;
+use crate::rules::old_copies::OldData;
+use crate::rules::restore::command::{GenerationChoice, RestoreCommand};
 
 /// The seconds for which a board is off after a power cut. A hold ends sooner.
 const OUTAGE: i64 = 150;

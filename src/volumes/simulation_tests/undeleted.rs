@@ -1,12 +1,13 @@
 //! The restores with which `undelete` fills the volumes that it has created again.
 
-use super::world::{APPS, Writes};
-use super::{Owner, terminal};
-use crate::restore::deleted::{self, MissingData};
-use crate::state::{ClaimFacts, Volume};
 use k3s_server_appliance::conditions::{Kind, Severity};
 use k3s_server_k3s::objects::schema::Pod;
 use k3s_server_k3s::objects::{self, Object as _, ObjectChange};
+
+use super::world::{APPS, Writes};
+use super::{Owner, terminal};
+use crate::model::state::{ClaimFacts, Volume};
+use crate::rules::restore::deleted::{self, MissingData};
 
 const CLAIMS: [&str; 2] = ["shop/data", "shop/log"];
 
@@ -88,7 +89,7 @@ fn reserved_volume_that_awaits_its_restore_causes_a_warning_only_after_ten_minut
             volume.claim_uid.clear();
             volume.created_at = state.now - age;
         }
-        let conditions = crate::report::summary(state).conditions;
+        let conditions = crate::rules::report::summary(state).conditions;
         let missing = conditions.iter().find(|it| it.is(Kind::VolumeDirectoryMissing));
         assert_eq!(missing.map(|it| it.severity), Some(expected), "{conditions:?}");
     }
@@ -181,7 +182,7 @@ fn notice_on_a_recreated_claim_gives_old_data_only_with_the_recorded_secrets() {
     owner.run_schedule(1, None);
     owner.world.state.deletions.extend(earlier.map(|volume| (volume, 4_711)));
 
-    let conditions = crate::report::summary(&owner.world.state).conditions;
+    let conditions = crate::rules::report::summary(&owner.world.state).conditions;
     assert!(!conditions.is_empty());
     for fix in conditions.iter().map(|condition| &condition.remedy) {
         assert!(fix.contains("`k3s-server undelete shop --deletion 4711 --replace`"), "{fix}");

@@ -11,9 +11,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use k3s_server_base::formatting::size;
 
-use crate::card_space::{CardSpace, RESERVE_PERCENT};
-use crate::failure::{Context as _, Result, VolumeFailureKind};
-use crate::{repository_names, store_location};
+use crate::model::card_space::{CardSpace, RESERVE_PERCENT};
+use crate::model::failure::{Context as _, Result, VolumeFailureKind};
+use crate::model::{repository_names, store_location};
 
 /// The unit in which a file or a new directory takes space.
 const BLOCK: u64 = 4096;

@@ -22,15 +22,15 @@ use super::service::{
 };
 use super::space_jobs;
 use super::storage::{Place, RepositoryFileKind, RepositoryStorage, TargetStorage};
-use crate::failure::{Result, VolumeFailure, VolumeFailureKind};
-use crate::protocol::{
+use crate::model::failure::{Result, VolumeFailure, VolumeFailureKind};
+use crate::model::protocol::{
     JobResult, RepositoryFacts, RepositorySession, RequestProgress, SessionRequest, SurveyFinding,
     VolumeJob, VolumeTask,
 };
-use crate::records::{BackupTarget, BoardSurvey};
-use crate::secrets::{self, ClusterKey, digest};
-use crate::state::VolumeClusterState;
-use crate::{apps, budget, jobs, schedule, survey};
+use crate::model::records::{BackupTarget, BoardSurvey};
+use crate::model::secrets::{self, ClusterKey, digest};
+use crate::model::state::VolumeClusterState;
+use crate::rules::{apps, card_limit, jobs, schedule, survey};
 
 const BODY_BYTES_MAX: usize = 2 << 20;
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -251,7 +251,7 @@ impl Call<'_> {
             return self.is_local()
                 && request.target == self.service.own_card()
                 && state.has_space_job(&self.service.name)
-                && !budget::is_in_use(state, &request.volume, &request.target);
+                && !card_limit::is_in_use(state, &request.volume, &request.target);
         }
         schedule::may_open(state, node, request) || survey::may_prune(state, node, request)
     }

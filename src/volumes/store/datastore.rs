@@ -18,9 +18,9 @@ use k3s_server_cluster::client::ClientTarget;
 use k3s_server_k3s::objects::Consistency::Linearizable;
 use tonic::transport::Channel;
 
-use crate::failure::{Context as _, Result};
-use crate::routine_writes::{self, WriteEffect};
-use crate::state::{self, KeysRead, VolumeClusterState};
+use crate::model::failure::{Context as _, Result};
+use crate::model::routine_writes::{self, WriteEffect};
+use crate::model::state::{self, KeysRead, VolumeClusterState};
 
 /// The client, which all requests and tasks of a store share.
 pub(super) struct DatastoreClient {
@@ -156,7 +156,7 @@ impl DatastoreClient {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::records::{RECORD_PREFIX, SURVEY_PREFIX};
+    use crate::model::records::{RECORD_PREFIX, SURVEY_PREFIX};
     use k3s_server_base::proto::mvccpb::KeyValue;
 
     fn write(prefix: &str, value: &'static str, mod_revision: i64) -> KeyValue {

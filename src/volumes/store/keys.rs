@@ -12,8 +12,8 @@ use std::process::{Command, Output, Stdio};
 use std::sync::{Mutex, PoisonError};
 
 use super::storage::{RepositoryFile, RepositoryFileKind, RepositoryStorage};
-use crate::failure::{Context as _, Result, VolumeFailure, is_report_of_damage};
-use crate::secrets::{self, Keyring};
+use crate::model::failure::{Context as _, Result, VolumeFailure, is_report_of_damage};
+use crate::model::secrets::{self, Keyring};
 
 /// Whether a password opens a key, by the key's name and the password's digest. Each trial takes
 /// seconds on a Pi. The name is the hash of the key's content, so a result never changes.

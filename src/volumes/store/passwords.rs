@@ -15,11 +15,11 @@ use super::keyring_backup::KeyringBackup;
 use super::keys::KnownKeys;
 use super::service::{StoreService, blocking};
 use super::storage::RepositoryStorage;
-use crate::failure::{Context as _, Result, VolumeFailureKind};
-use crate::password_files;
-use crate::records::{BackupTarget, Repository};
-use crate::secrets::{ClusterKey, Keyring, PASSWORD_FILE, SealedKeyring};
-use crate::state::{self, VolumeClusterState};
+use crate::model::failure::{Context as _, Result, VolumeFailureKind};
+use crate::model::password_files;
+use crate::model::records::{BackupTarget, Repository};
+use crate::model::secrets::{ClusterKey, Keyring, PASSWORD_FILE, SealedKeyring};
+use crate::model::state::{self, VolumeClusterState};
 
 /// The time between two checks of the keyring's revision, and between attempts after a failure.
 const INTERVAL: Duration = Duration::from_secs(5);

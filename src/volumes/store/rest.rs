@@ -17,9 +17,9 @@ use super::service::{
     json,
 };
 use super::storage::{FILE_BYTES_MAX, RepositoryFile, RepositoryFileKind, RepositoryStorage};
-use crate::failure::{self, VolumeFailure};
-use crate::protocol::LAST_FAILURE;
-use crate::schedule;
+use crate::model::failure::{self, VolumeFailure};
+use crate::model::protocol::LAST_FAILURE;
+use crate::rules::schedule;
 
 const API_VERSION: HeaderValue = HeaderValue::from_static("application/vnd.x.restic.rest.v2");
 

@@ -5,6 +5,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use axum::body::Body;
 use http::{Response, StatusCode};
+use k3s_server_appliance::rollout::RegisteredWorkers;
+use k3s_server_cluster::access::{Request, Requester};
+use k3s_server_cluster::client::ClientTarget;
+use k3s_server_cluster::token::Password;
+use k3s_server_settings::config::S3;
 use serde::Serialize;
 use tokio::sync::{OnceCell, OwnedMutexGuard};
 
@@ -12,19 +17,13 @@ use super::card::CardDirectory;
 use super::datastore::DatastoreClient;
 use super::keys::KnownKeys;
 use super::storage::{Place, RepositoryStorage, TargetStorage};
-use crate::budget::PruningNotes;
-use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
-use crate::protocol::SessionRequest;
-use crate::records::BackupTarget;
-use crate::secrets::{self, ClusterKey};
-use crate::state::VolumeClusterState;
-use crate::store_location;
-use k3s_server_appliance::rollout::RegisteredWorkers;
-use k3s_server_cluster::access::{Request, Requester};
-use k3s_server_cluster::client::ClientTarget;
-use k3s_server_cluster::token::Password;
-
-use k3s_server_settings::config::S3;
+use crate::model::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
+use crate::model::protocol::SessionRequest;
+use crate::model::records::BackupTarget;
+use crate::model::secrets::{self, ClusterKey};
+use crate::model::state::VolumeClusterState;
+use crate::model::store_location;
+use crate::rules::card_limit::PruningNotes;
 
 /// The number of sessions that commands can have at a time.
 const COMMAND_SESSIONS_MAX: usize = 32;

@@ -2,17 +2,18 @@
 
 use std::sync::Arc;
 
-use super::index_space;
-use super::service::{StoreService, blocking};
-use crate::budget::{self, CardPlan, MeasuredCard};
-use crate::card_space::CardSpace;
-use crate::failure::Result;
-use crate::protocol::VolumeJob;
-use crate::records::{CARD_PREFIX, CardUsage};
-use crate::state::{self, VolumeClusterState};
 use k3s_server_base::proto::etcdserverpb::TxnRequest;
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_k3s::objects::{self, ObjectChange};
+
+use super::index_space;
+use super::service::{StoreService, blocking};
+use crate::model::card_space::CardSpace;
+use crate::model::failure::Result;
+use crate::model::protocol::VolumeJob;
+use crate::model::records::{CARD_PREFIX, CardUsage};
+use crate::model::state::{self, VolumeClusterState};
+use crate::rules::card_limit::{self, CardPlan, MeasuredCard};
 
 /// Answers the requests for space on this server's card, and returns the next job that frees some.
 pub(super) async fn update(
@@ -72,7 +73,7 @@ async fn plan(
 
         notes.retain(&repositories);
         let card = MeasuredCard { target, space, repositories };
-        Ok((budget::plan(&state, &card, &notes), space))
+        Ok((card_limit::plan(&state, &card, &notes), space))
     })
     .await
 }

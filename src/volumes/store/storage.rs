@@ -19,16 +19,6 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use http::StatusCode;
-use sha2::{Digest as _, Sha256};
-
-use super::card::CardDirectory;
-use super::index_space;
-use crate::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
-use crate::generations;
-use crate::instant::FreeSpace;
-use crate::old_copies::TargetSpace;
-use crate::retention::DeletableRepository;
-use crate::{repository_names, store_location, trial};
 use k3s_server_base::env::pieces::{PIECE_BYTES, PieceWriter};
 use k3s_server_base::env::{host, small_file};
 use k3s_server_base::fix_steps::quoted_path;
@@ -37,6 +27,17 @@ use k3s_server_data::backup::s3::BucketError;
 use k3s_server_data::backup::s3::objects::ObjectFolder;
 use k3s_server_k3s::storage::backup_target;
 use k3s_server_settings::config::{S3, is_file_name};
+use sha2::{Digest as _, Sha256};
+
+use super::card::CardDirectory;
+use super::index_space;
+use crate::board::instant::FreeSpace;
+use crate::model::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
+use crate::model::generations;
+use crate::model::{repository_names, store_location};
+use crate::rules::old_copies::TargetSpace;
+use crate::rules::retention::DeletableRepository;
+use crate::rules::trial;
 
 /// The size of the largest file. restic is told to make packs of 4 MiB.
 pub(super) const FILE_BYTES_MAX: usize = 64 << 20;

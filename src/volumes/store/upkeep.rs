@@ -4,20 +4,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use k3s_server_appliance::boards::record::swapping;
+use k3s_server_base::announce;
+use k3s_server_base::events::EventId;
+use k3s_server_base::timings::Timings;
 use tokio::sync::OnceCell;
 
 use super::service::{StoreService, blocking};
 use super::space_jobs;
 use super::storage::{RepositoryFileKind, RepositoryStorage, TargetStorage};
-use crate::failure::Result;
-use crate::records::{BackupTarget, Repository};
-use crate::retention::{self, DeletableRepository};
-use crate::state::{self, VolumeClusterState};
-use crate::{new_volumes, old_copies, schedule};
-use k3s_server_appliance::boards::record::swapping;
-use k3s_server_base::announce;
-use k3s_server_base::events::EventId;
-use k3s_server_base::timings::Timings;
+use crate::model::failure::Result;
+use crate::model::records::{BackupTarget, Repository};
+use crate::model::state::{self, VolumeClusterState};
+use crate::rules::retention::{self, DeletableRepository};
+use crate::rules::{new_volumes, old_copies, schedule};
 
 const INTERVAL: Duration = Duration::from_mins(1);
 

@@ -3,16 +3,17 @@
 use super::data::{Pieces, Shape, total};
 use super::home::Home;
 use crate::board::required_space;
-use crate::budget::{self, CardPlan, MeasuredCard};
-use crate::card_space::RESERVE_PERCENT;
-use crate::failure::{Result, VolumeFailureKind};
-use crate::protocol::{
+use crate::model::card_space::RESERVE_PERCENT;
+use crate::model::failure::{Result, VolumeFailureKind};
+use crate::model::history;
+use crate::model::protocol::{
     BackupOccasion, BackupTask, JobResult, PruningStep, PruningTask, UNUSED_PERCENT_MAX, VolumeJob,
     VolumeTask,
 };
-use crate::records::{BackupTarget, Generation, SpaceStage, VolumeDirectory};
-use crate::retention::{DeletableRepository, DeletableSnapshots};
-use crate::{history, jobs, new_volumes, old_copies, schedule};
+use crate::model::records::{BackupTarget, Generation, SpaceStage, VolumeDirectory};
+use crate::rules::card_limit::{self, CardPlan, MeasuredCard};
+use crate::rules::retention::{DeletableRepository, DeletableSnapshots};
+use crate::rules::{jobs, new_volumes, old_copies, schedule};
 
 /// The most rounds after which the boards must have nothing left to do.
 const ROUNDS_MAX: u32 = 2_000;
@@ -72,7 +73,7 @@ impl Home {
             space: card.space(),
             repositories: sizes.collect(),
         };
-        budget::plan(&self.state, &measured, &card.notes)
+        card_limit::plan(&self.state, &measured, &card.notes)
     }
 
     /// Returns the names of the volumes that a card has refused.

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::generations::{self, BASE_TAG, ResticSnapshot, StoredGeneration};
-use crate::records::Generation;
+use crate::model::generations::{self, BASE_TAG, ResticSnapshot, StoredGeneration};
+use crate::model::records::Generation;
 
 /// The number of pieces of a volume when it is created.
 const PIECES: u64 = 24;

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use super::data::{App, Shape};
 use super::home::Home;
-use crate::new_volumes;
-use crate::postponement::{self, Ending, Obstacle, Step};
-use crate::state::ClaimFacts;
+use crate::daemon::postponement::{self, Ending, Obstacle, Step};
+use crate::model::state::ClaimFacts;
+use crate::rules::new_volumes;
 
 /// The time between two looks of the servers at a released volume, in seconds.
 const LOOK_INTERVAL: i64 = 120;

@@ -15,8 +15,8 @@ use k3s_server::k3s::objects::schema::{NodeObject, PersistentVolume, Pod};
 use k3s_server::k3s::objects::{Object as _, finalizer, helm, lease, node, pod, stored, volume};
 use k3s_server::proto::mvccpb::KeyValue;
 use k3s_server::rollout::Rollout;
-use k3s_server::volumes::state::VolumeClusterState;
-use k3s_server::volumes::{report, schedule};
+use k3s_server::volumes::model::state::VolumeClusterState;
+use k3s_server::volumes::rules::{report, schedule};
 use serde_json::{Value as Json, json};
 
 /// The largest and the smallest number as a varint, and a length that exceeds any input.

@@ -4,7 +4,7 @@ use std::fs;
 
 use k3s_server::k3s::objects::schema::{AnyObject, PersistentVolume};
 use k3s_server::k3s::objects::{Object as _, stored};
-use k3s_server::volumes::secrets;
+use k3s_server::volumes::model::secrets;
 use prost::Message as _;
 use serde_json::{Value, json};
 

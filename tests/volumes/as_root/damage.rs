@@ -7,7 +7,7 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 
 use k3s_server::testkit::Random;
-use k3s_server::volumes::records::BackupTarget;
+use k3s_server::volumes::model::records::BackupTarget;
 
 use super::lab::{CLAIM, Lab, OWNER, RECEIVER, VOLUME, fingerprint, seed, shell};
 use crate::s3::{Fault, Storage};

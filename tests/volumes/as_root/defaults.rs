@@ -1,6 +1,6 @@
 //! What a cluster does for its volumes without any setting, and how the owner turns that off.
 
-use k3s_server::volumes::policy;
+use k3s_server::volumes::rules::policy;
 
 use super::lab::{CLAIM, Lab, OWNER, RECEIVER, VOLUME, fingerprint, shell};
 use crate::support::machine::until;

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::Instant;
 
-use k3s_server::volumes::secrets;
+use k3s_server::volumes::model::secrets;
 use serde_json::json;
 
 use super::lab::{CLAIM, Lab, OWNER, RECEIVER, VOLUME, fingerprint, shell};

@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use k3s_server::volumes::survey;
+use k3s_server::volumes::rules::survey;
 
 use super::lab::{CLAIM, Lab, OWNER, RECEIVER, VOLUME, fingerprint, shell};
 use crate::support::machine::until;

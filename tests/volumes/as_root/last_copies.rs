@@ -4,8 +4,8 @@ use k3s_server::client::block_on;
 use k3s_server::k3s::objects::schema::{PersistentVolume, PersistentVolumeClaim, Time};
 use k3s_server::k3s::objects::{self, Object as _};
 use k3s_server::versions::FORMAT_HOLD_KEY;
-use k3s_server::volumes::annotations::BACKUP;
-use k3s_server::volumes::records::{LastCopyResult, RECORD_PREFIX};
+use k3s_server::volumes::model::annotations::BACKUP;
+use k3s_server::volumes::model::records::{LastCopyResult, RECORD_PREFIX};
 use prost::Message as _;
 
 use super::budget::fill;

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use k3s_server::env::host;
 use k3s_server::token::{AuthorityHash, Token, rotation};
-use k3s_server::volumes::secrets::{self, SealedKeyring};
+use k3s_server::volumes::model::secrets::{self, SealedKeyring};
 use serde_json::{Value, json};
 
 use super::lab::{Lab, OWNER, RECEIVER, VOLUME, fingerprint, shell};

@@ -3,8 +3,8 @@
 //! The cards have about 180 MiB, so their limit is about 60 MiB. No generation here is two days
 //! old, so each volume keeps its oldest one.
 
-use k3s_server::volumes::annotations::BACKUP;
-use k3s_server::volumes::records::RECORD_PREFIX;
+use k3s_server::volumes::model::annotations::BACKUP;
+use k3s_server::volumes::model::records::RECORD_PREFIX;
 
 use super::lab::{CLAIM, Lab, OWNER, RECEIVER, shell};
 use crate::support::machine::until;

@@ -5,7 +5,7 @@ use std::fs;
 
 use k3s_server::client::block_on;
 use k3s_server::rollout;
-use k3s_server::volumes::records::{RECORD_PREFIX, SURVEY_PREFIX};
+use k3s_server::volumes::model::records::{RECORD_PREFIX, SURVEY_PREFIX};
 
 use super::copies::add_pod;
 use super::lab::{CLAIM, Lab, OWNER, POD_KEY, VOLUME, shell};
