@@ -14,9 +14,8 @@ pub use k3s_server_k3s as k3s;
 pub use k3s_server_raft as raft;
 pub use k3s_server_settings::*;
 pub use k3s_server_store::*;
+pub use k3s_server_undelete as undelete;
 pub use k3s_server_volumes as volumes;
-
-pub mod undelete;
 
 pub mod features;
 

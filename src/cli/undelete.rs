@@ -10,6 +10,12 @@ use k3s_server_cluster::client::{ClientTarget, block_on};
 use k3s_server_k3s::objects::selector::LabelSelector;
 use k3s_server_k3s::service::api_client::ApiClient;
 use k3s_server_settings::config::Config;
+use k3s_server_undelete::backups::{Backups, LazyBackups};
+use k3s_server_undelete::forget::{Erasure, Extent};
+use k3s_server_undelete::{
+    self, Cluster, EncryptionKeys, Request, Scope, SourceChoice, UndeleteError, listing, preview,
+    search,
+};
 
 use super::admin::AdminError;
 use super::call::{CommandContext, require_server};
@@ -17,12 +23,6 @@ use super::failure::{CommandFailure, failed};
 use super::options::{AFTER_HELP, ConfigFlags};
 use super::prompt::confirm;
 use super::snapshot::requests::list_all;
-use crate::undelete::backups::{Backups, LazyBackups};
-use crate::undelete::forget::{Erasure, Extent};
-use crate::undelete::{
-    self, Cluster, EncryptionKeys, Request, Scope, SourceChoice, UndeleteError, listing, preview,
-    search,
-};
 
 /// The longest name of a namespace.
 const NAME_BYTES_MAX: usize = 63;
@@ -173,9 +173,9 @@ fn bring_back(
         if undeletion.has_changes() {
             args.confirm("Bring these objects back?")?;
         }
-        if undelete::run::take_back_volumes(&undeletion, &mut cluster)? {
+        if k3s_server_undelete::run::take_back_volumes(&undeletion, &mut cluster)? {
             let _rollouts_wait = RunningCommand::announce(&datastore, "undelete")?;
-            return Ok(undelete::run::run(&undeletion, &backups, &mut cluster, out)?);
+            return Ok(k3s_server_undelete::run::run(&undeletion, &backups, &mut cluster, out)?);
         }
         writeln!(out, "A volume was deleted meanwhile, so the plan is made again.\n")?;
     }

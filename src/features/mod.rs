@@ -33,7 +33,7 @@ use nix::sys::prctl;
 use nix::sys::resource::{Resource, setrlimit};
 use tokio::runtime::Handle;
 
-use crate::undelete::records::recorder;
+use k3s_server_undelete::records::recorder;
 
 pub(crate) use settings::FeatureSettings;
 

@@ -9,7 +9,7 @@ use k3s_server_cluster::pki::ClientPaths;
 use k3s_server_volumes::daemon::monitor::MonitorSettings;
 use serde::{Deserialize, Serialize};
 
-use crate::undelete::records::recorder::WriteLimit;
+use k3s_server_undelete::records::recorder::WriteLimit;
 
 /// What the tasks need of the daemon's configuration. It has secrets, so it is no argument.
 #[derive(Serialize, Deserialize)]

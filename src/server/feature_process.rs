@@ -27,6 +27,7 @@ use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::pki::ClientPaths;
 use k3s_server_raft::{Node, Role};
 use k3s_server_settings::config::Config;
+use k3s_server_undelete::records::recorder::WriteLimit;
 use k3s_server_volumes::daemon::monitor::{MonitorSettings, StoppedMonitor};
 use k3s_server_volumes::model::secrets::StoreFacts;
 use tokio::io::AsyncWriteExt as _;
@@ -34,7 +35,6 @@ use tokio::net::UnixStream;
 use tokio_util::codec::{FramedRead, LinesCodec};
 
 use crate::features::{self, FeatureSettings, PROCESS_NAME, RECOVERY_TIME};
-use crate::undelete::records::recorder::WriteLimit;
 
 pub(super) const TASK: &str = "run the feature process";
 

@@ -26,8 +26,8 @@ use k3s_server_k3s::objects::secret::{self, SecretError};
 use k3s_server_k3s::token::bootstrap;
 use k3s_server_settings::config::{Config, S3, S3Texts, nearest};
 
-use super::contents::{Contents, ObjectId, Position, Scope};
-use super::error::{Result, UndeleteError};
+use crate::contents::{Contents, ObjectId, Position, Scope};
+use crate::error::{Result, UndeleteError};
 
 /// The place of one copy of a backup.
 #[derive(Clone, Debug, PartialEq)]
@@ -39,10 +39,10 @@ enum Place {
 
 /// A backup, with all its copies.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Backup {
-    pub(super) name: String,
+pub(crate) struct Backup {
+    pub(crate) name: String,
     /// The time at which it was made, in seconds since 1970.
-    pub(super) made: i64,
+    pub(crate) made: i64,
     /// The copies, in the order in which they are tried.
     places: Vec<Place>,
 }
@@ -53,13 +53,13 @@ pub struct Backups {
     cluster: ClusterId,
     files: Vec<BackupFile>,
     /// The reasons why the list may lack backups.
-    pub(super) unlisted: Vec<String>,
+    pub(crate) unlisted: Vec<String>,
     /// The client URLs of each server.
     servers: BTreeMap<String, Vec<String>>,
     s3: S3Texts,
     passwords: Vec<Password>,
     /// The keys of K3s, and those in the backups that were read.
-    pub(super) secret_keys: SecretKeys,
+    pub(crate) secret_keys: SecretKeys,
 }
 
 /// The backups, which are listed only if they are needed, because that asks every server and the
@@ -74,7 +74,7 @@ impl<'a> LazyBackups<'a> {
         Self { list, listed: None }
     }
 
-    pub(super) fn get(&mut self) -> Result<&mut Backups> {
+    pub(crate) fn get(&mut self) -> Result<&mut Backups> {
         let backups = match self.listed.take() {
             Some(backups) => backups,
             None => (self.list)()?,
@@ -84,7 +84,7 @@ impl<'a> LazyBackups<'a> {
 
     /// Calls `visit` with the content of each of these objects. It reads `backup` again for those
     /// that are not in memory.
-    pub(super) fn each_manifest(
+    pub(crate) fn each_manifest(
         &self,
         backup: Option<&Backup>,
         contents: &Contents,
@@ -141,14 +141,14 @@ impl Backups {
     }
 
     /// Returns this cluster's backups, the newest first.
-    pub(super) fn newest_first(&self) -> Vec<Backup> {
+    pub(crate) fn newest_first(&self) -> Vec<Backup> {
         let mut files: Vec<_> = self.files.iter().filter(|file| file.ours()).collect();
         files.sort_by_key(|file| Reverse((file.serial, file.made, &file.name)));
         files.chunk_by(|one, other| one.name == other.name).filter_map(Backup::of_copies).collect()
     }
 
     /// Returns the backup with a name, or else the file at that path.
-    pub(super) fn named(&self, name: &str) -> Result<Backup> {
+    pub(crate) fn named(&self, name: &str) -> Result<Backup> {
         let copies: Vec<_> = self.files.iter().filter(|file| file.name == name).collect();
         if !copies.is_empty() && copies.iter().all(|file| file.other_cluster.is_some()) {
             return Err(of_another_cluster(name));
@@ -169,7 +169,7 @@ impl Backups {
     }
 
     /// Reads what a backup has in a namespace.
-    pub(super) fn scan(&mut self, backup: &Backup, scope: &Scope) -> Result<Contents> {
+    pub(crate) fn scan(&mut self, backup: &Backup, scope: &Scope) -> Result<Contents> {
         let mut database = self.open(backup)?;
         let keys_before = self.secret_keys.clone();
         let mut contents = self.scan_once(&mut database, scope)?;

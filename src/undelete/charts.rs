@@ -12,23 +12,23 @@ use k3s_server_k3s::objects::registry;
 use k3s_server_k3s::service::api_client::Detail;
 use serde_json::Value as Json;
 
-use super::cluster::Cluster;
-use super::contents::{Contents, ObjectId};
-use super::error::{Result, UndeleteError};
-use super::pausing::Installer;
-use super::undeletion::Undeletion;
+use crate::cluster::Cluster;
+use crate::contents::{Contents, ObjectId};
+use crate::error::{Result, UndeleteError};
+use crate::pausing::Installer;
+use crate::undeletion::Undeletion;
 
 const API_VERSION: &str = "helm.cattle.io/v1";
 const CONFIGS: &str = "helm.cattle.io/helmchartconfigs";
 
 /// Returns the type of a HelmChartConfig.
-pub(super) fn config_type() -> ObjectType {
+pub(crate) fn config_type() -> ObjectType {
     ObjectType::new(API_VERSION, "HelmChartConfig")
 }
 
 /// Fails if the command would make K3s upgrade the release of a HelmChart that has stayed. The
 /// command changes no such object, so the owner has to pause it.
-pub(super) fn check_paused(undeletion: &Undeletion, cluster: &mut Cluster) -> Result<()> {
+pub(crate) fn check_paused(undeletion: &Undeletion, cluster: &mut Cluster) -> Result<()> {
     let mut changed: Vec<_> = undeletion.plan.missing.iter().collect();
     changed.extend(undeletion.replaced().map(|(id, _)| id));
 
@@ -54,7 +54,7 @@ pub(super) fn check_paused(undeletion: &Undeletion, cluster: &mut Cluster) -> Re
 
 /// Returns the existing HelmCharts that refer to one of these objects, directly or through their
 /// HelmChartConfigs.
-pub(super) fn taking_values_from(
+pub(crate) fn taking_values_from(
     cluster: &mut Cluster,
     contents: &Contents,
     ids: &[&ObjectId],

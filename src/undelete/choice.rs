@@ -8,14 +8,14 @@ use k3s_server_k3s::objects::references;
 use k3s_server_settings::config::nearest;
 use k3s_server_volumes::model::state::VolumeClusterState;
 
-use super::deletions;
-use super::differences::{COPY_LABEL, Difference};
-use super::error::{Result, UndeleteError};
-use super::plan::release_revision;
-use super::preview::selecting_command;
-use super::records::groups::DeletionGroup;
-use super::sources::{Candidate, Sources};
-use super::undeletion::SourceChoice;
+use crate::deletions;
+use crate::differences::{COPY_LABEL, Difference};
+use crate::error::{Result, UndeleteError};
+use crate::plan::release_revision;
+use crate::preview::selecting_command;
+use crate::records::groups::DeletionGroup;
+use crate::sources::{Candidate, Sources};
+use crate::undeletion::SourceChoice;
 
 /// The number of similar names, and of backups, that an error suggests.
 const SUGGESTIONS_MAX: usize = 3;
@@ -29,7 +29,7 @@ const ESTABLISHED_AFTER: u64 = 86_400;
 
 impl Sources<'_, '_> {
     /// Returns the source that the request names, or else the latest deletion of an app.
-    pub(super) fn choose(&mut self) -> Result<Candidate> {
+    pub(crate) fn choose(&mut self) -> Result<Candidate> {
         match &self.request.source {
             SourceChoice::Latest => self.latest(),
             SourceChoice::Deletion(id) => self.named_deletion(*id),
@@ -325,7 +325,7 @@ fn only_charts(group: &DeletionGroup, apps: &[DeletionGroup]) -> UndeleteError {
 }
 
 /// Returns the names that are nearest to a mistyped one, and then those that contain it.
-pub(super) fn similar_names(typed: &str, mut names: BTreeSet<String>) -> Vec<String> {
+pub(crate) fn similar_names(typed: &str, mut names: BTreeSet<String>) -> Vec<String> {
     let mut similar = Vec::new();
     while let Some(near) = nearest(typed, names.iter().map(String::as_str)).map(str::to_owned) {
         names.remove(&near);

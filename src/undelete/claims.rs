@@ -10,26 +10,26 @@ use k3s_server_volumes::rules::jobs;
 use k3s_server_volumes::rules::restore::deleted::{self, Completeness, MissingData};
 use serde_json::Value as Json;
 
-use super::error::{Result, UndeleteError};
+use crate::error::{Result, UndeleteError};
 
 /// A PersistentVolume that exists in the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct LiveVolume {
-    pub(super) uid: String,
-    pub(super) resource_version: String,
+pub(crate) struct LiveVolume {
+    pub(crate) uid: String,
+    pub(crate) resource_version: String,
     /// The claim that it names, as `NAMESPACE/NAME`.
-    pub(super) claim: Option<String>,
+    pub(crate) claim: Option<String>,
     /// Whether it names the uid of that claim too, so that no new claim can get it.
-    pub(super) was_bound: bool,
+    pub(crate) was_bound: bool,
     /// Whether its files are deleted with its claim.
-    pub(super) is_disposable: bool,
+    pub(crate) is_disposable: bool,
     /// Whether they stay for a last copy, so that the claim can still get them.
-    pub(super) is_postponed: bool,
-    pub(super) is_being_deleted: bool,
+    pub(crate) is_postponed: bool,
+    pub(crate) is_being_deleted: bool,
 }
 
 impl LiveVolume {
-    pub(super) fn of(volume: &Json) -> Self {
+    pub(crate) fn of(volume: &Json) -> Self {
         let metadata = &volume["metadata"];
         let claim = &volume["spec"]["claimRef"];
         let provisioner = metadata["annotations"][PROVISIONED_BY].as_str();
@@ -49,13 +49,13 @@ impl LiveVolume {
 }
 
 /// Returns whether the files of a stored PersistentVolume are deleted with its claim.
-pub(super) fn is_disposable(volume: &Manifest) -> bool {
+pub(crate) fn is_disposable(volume: &Manifest) -> bool {
     volume.decode().as_ref().is_some_and(PersistentVolume::is_disposable)
 }
 
 /// What has to happen to a PersistentVolume before its claim can get it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum VolumeStep {
+pub(crate) enum VolumeStep {
     /// The object was deleted, and is created as it was stored.
     Create(Box<Manifest>),
     /// The volume was retained, and has to be reserved for the new claim.
@@ -68,18 +68,18 @@ pub(super) enum VolumeStep {
 
 /// The restore of a volume's directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct CopyPlan {
-    pub(super) data: MissingData,
-    pub(super) completeness: Completeness,
+pub(crate) struct CopyPlan {
+    pub(crate) data: MissingData,
+    pub(crate) completeness: Completeness,
     /// Whether the directory may still exist, in which case it is kept.
-    pub(super) is_fallback: bool,
+    pub(crate) is_fallback: bool,
     /// The volume's node if that does not run, so that the volume moves to another one.
-    pub(super) unreachable_node: Option<String>,
+    pub(crate) unreachable_node: Option<String>,
 }
 
 /// The data of a claim that comes back.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum ClaimPlan {
+pub(crate) enum ClaimPlan {
     /// The claim gets its old volume.
     Volume { name: String, step: VolumeStep, copy: Option<CopyPlan> },
     /// The claim gets a new volume.
@@ -93,26 +93,26 @@ pub(super) enum ClaimPlan {
 
 impl ClaimPlan {
     /// Returns whether the claim gets a copy that may lack its last writes.
-    pub(super) fn gets_older_data(&self) -> bool {
+    pub(crate) fn gets_older_data(&self) -> bool {
         let Self::Volume { copy: Some(copy), .. } = self else { return false };
         matches!(copy.completeness, Completeness::Older | Completeness::BeforeEmptying)
     }
 }
 
 /// A missing claim, with the volume that it had.
-pub(super) struct MissingClaim<'a> {
+pub(crate) struct MissingClaim<'a> {
     /// The claim as `NAMESPACE/NAME`.
-    pub(super) claim: String,
+    pub(crate) claim: String,
     /// The UID that it had.
-    pub(super) uid: String,
+    pub(crate) uid: String,
     /// The name of the volume; empty if the claim had none.
-    pub(super) volume: String,
-    pub(super) stored: Option<&'a Manifest>,
-    pub(super) in_cluster: Option<LiveVolume>,
+    pub(crate) volume: String,
+    pub(crate) stored: Option<&'a Manifest>,
+    pub(crate) in_cluster: Option<LiveVolume>,
 }
 
 impl MissingClaim<'_> {
-    pub(super) fn plan(&self, state: &VolumeClusterState) -> Result<ClaimPlan> {
+    pub(crate) fn plan(&self, state: &VolumeClusterState) -> Result<ClaimPlan> {
         let plan = match (&self.in_cluster, self.stored) {
             (Some(live), _) if live.claim.as_ref().is_some_and(|it| *it != self.claim) => None,
             (Some(live), _) => Some(self.with_existing_volume(state, live)?),
@@ -127,7 +127,7 @@ impl MissingClaim<'_> {
     }
 
     /// Returns the plan for a claim that another client has created for a volume without data.
-    pub(super) fn plan_data_only(&self, state: &VolumeClusterState) -> Result<ClaimPlan> {
+    pub(crate) fn plan_data_only(&self, state: &VolumeClusterState) -> Result<ClaimPlan> {
         let is_disposable = self.in_cluster.as_ref().is_some_and(|live| live.is_disposable);
         let copy = self.copy(state, is_disposable)?;
         Ok(ClaimPlan::Volume { name: self.volume.clone(), step: VolumeStep::Done, copy })

@@ -11,25 +11,25 @@ use k3s_server_k3s::service::api_client::{ApiClient, Collection, Detail};
 use k3s_server_volumes::model::state::VolumeClusterState;
 use serde_json::Value as Json;
 
-use super::claims::LiveVolume;
-use super::contents::{Contents, ObjectId};
-use super::error::{Result, UndeleteError};
-use super::keys::EncryptionKeys;
-use super::plan::{LiveObject, LiveObjects};
-use super::records::client::Records;
+use crate::claims::LiveVolume;
+use crate::contents::{Contents, ObjectId};
+use crate::error::{Result, UndeleteError};
+use crate::keys::EncryptionKeys;
+use crate::plan::{LiveObject, LiveObjects};
+use crate::records::client::Records;
 
 /// Returns the type of a PersistentVolume.
-pub(super) fn volume_type() -> ObjectType {
+pub(crate) fn volume_type() -> ObjectType {
     ObjectType::new("v1", "PersistentVolume")
 }
 
 /// Returns the type of a PersistentVolumeClaim.
-pub(super) fn claim_type() -> ObjectType {
+pub(crate) fn claim_type() -> ObjectType {
     ObjectType::new("v1", "PersistentVolumeClaim")
 }
 
 /// Returns the type of a Secret.
-pub(super) fn secret_type() -> ObjectType {
+pub(crate) fn secret_type() -> ObjectType {
     ObjectType::new("v1", "Secret")
 }
 
@@ -38,12 +38,12 @@ type Place = (ObjectType, Option<String>);
 
 /// The running cluster, as seen from one namespace.
 pub struct Cluster {
-    pub(super) api: ApiClient,
-    pub(super) datastore: ClientTarget,
-    pub(super) keys: EncryptionKeys,
-    pub(super) namespace: String,
+    pub(crate) api: ApiClient,
+    pub(crate) datastore: ClientTarget,
+    pub(crate) keys: EncryptionKeys,
+    pub(crate) namespace: String,
     /// The objects of the places in `listed`, as they were when their place was listed.
-    pub(super) live: LiveObjects,
+    pub(crate) live: LiveObjects,
     listed: BTreeSet<Place>,
     /// The results of the API's discovery.
     collections: BTreeMap<Place, Option<Collection>>,
@@ -69,7 +69,7 @@ impl Cluster {
     }
 
     /// Runs requests on a new connection to the datastore, which would close an idle one.
-    pub(super) fn with_records<T>(
+    pub(crate) fn with_records<T>(
         &self,
         work: impl AsyncFnOnce(&mut Records) -> Result<T>,
     ) -> Result<T> {
@@ -78,7 +78,7 @@ impl Cluster {
 
     /// Returns the objects of a type in a namespace, or in the app's for `None`. Returns `None` if
     /// the cluster does not define the type.
-    pub(super) fn discover(
+    pub(crate) fn discover(
         &mut self,
         object_type: &ObjectType,
         other_namespace: Option<&str>,
@@ -95,7 +95,7 @@ impl Cluster {
     }
 
     /// Returns the objects among which one belongs, if the cluster defines its type.
-    pub(super) fn discover_for(
+    pub(crate) fn discover_for(
         &mut self,
         object_type: &ObjectType,
         id: &ObjectId,
@@ -104,7 +104,7 @@ impl Cluster {
     }
 
     /// Returns the objects of a built-in type in the app's namespace.
-    pub(super) fn collection(&mut self, object_type: &ObjectType) -> Result<Collection> {
+    pub(crate) fn collection(&mut self, object_type: &ObjectType) -> Result<Collection> {
         let ObjectType { api_version, kind } = object_type;
         self.discover(object_type, None)?.ok_or_else(|| {
             UndeleteError::new(format!("the API server does not serve {kind} of {api_version}"))
@@ -112,12 +112,12 @@ impl Cluster {
     }
 
     /// Drops the knowledge that types are not defined.
-    pub(super) fn forget_undefined_types(&mut self) {
+    pub(crate) fn forget_undefined_types(&mut self) {
         self.collections.retain(|_, collection| collection.is_some());
     }
 
     /// Returns an object, if it and its type exist.
-    pub(super) fn get(
+    pub(crate) fn get(
         &mut self,
         object_type: &ObjectType,
         id: &ObjectId,
@@ -128,7 +128,7 @@ impl Cluster {
     }
 
     /// Returns the object that has the name of a stored one now, in the same encoding.
-    pub(super) fn get_like(
+    pub(crate) fn get_like(
         &mut self,
         id: &ObjectId,
         stored: &Manifest,
@@ -142,7 +142,7 @@ impl Cluster {
     }
 
     /// Returns the present state of an object, if it exists.
-    pub(super) fn find(
+    pub(crate) fn find(
         &mut self,
         object_type: &ObjectType,
         id: &ObjectId,
@@ -152,7 +152,7 @@ impl Cluster {
     }
 
     /// Fails if the namespace is being deleted, because it then refuses new objects.
-    pub(super) fn check_namespace(&mut self) -> Result<()> {
+    pub(crate) fn check_namespace(&mut self) -> Result<()> {
         let namespace = self.namespace.clone();
         let id = ObjectId::core("Namespace", &namespace);
         let found = self.find(&ObjectType::new("v1", "Namespace"), &id)?;
@@ -167,7 +167,7 @@ impl Cluster {
 
     /// Adds the objects of all types among the contents to `live`. Events never come back, so they
     /// are not listed.
-    pub(super) fn list_types_of(&mut self, contents: &Contents) -> Result<()> {
+    pub(crate) fn list_types_of(&mut self, contents: &Contents) -> Result<()> {
         for (id, object) in &contents.objects {
             if id.group_and_kind() != ("", "Event") {
                 self.list(&object.object_type, id.other_namespace.as_deref())?;
@@ -183,7 +183,7 @@ impl Cluster {
     }
 
     /// Adds the objects of a type in a namespace to `live`, unless they were listed before.
-    pub(super) fn list(
+    pub(crate) fn list(
         &mut self,
         object_type: &ObjectType,
         other_namespace: Option<&str>,
@@ -204,13 +204,13 @@ impl Cluster {
     }
 
     /// Drops the listed objects, so that they are read again.
-    pub(super) fn forget_objects(&mut self) {
+    pub(crate) fn forget_objects(&mut self) {
         self.live.clear();
         self.listed.clear();
     }
 
     /// Returns the name of the newest volume that was retained for `NAMESPACE/CLAIM`.
-    pub(super) fn retained_volume(&mut self, claim: &str) -> Result<Option<String>> {
+    pub(crate) fn retained_volume(&mut self, claim: &str) -> Result<Option<String>> {
         let collection = self.collection(&volume_type())?;
         let mut by_time = BTreeMap::new();
         self.api.each(&collection, Detail::Whole, &mut |object| {
@@ -224,7 +224,7 @@ impl Cluster {
         Ok(by_time.into_values().next_back())
     }
 
-    pub(super) fn volumes(&self) -> Result<VolumeClusterState> {
+    pub(crate) fn volumes(&self) -> Result<VolumeClusterState> {
         Ok(block_on(VolumeClusterState::read(&self.datastore))??)
     }
 }

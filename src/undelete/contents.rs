@@ -11,21 +11,21 @@ use k3s_server_k3s::objects::registry::{self, RegistryKey};
 use k3s_server_k3s::objects::schema::PersistentVolume;
 use k3s_server_k3s::objects::selector::LabelSelector;
 
-use super::kinds::{self, Omission};
-use super::records::format::ObjectRecord;
+use crate::kinds::{self, Omission};
+use crate::records::format::ObjectRecord;
 
 /// The size of the objects that stay in memory. The others are read from the backup again.
-pub(super) const KEPT_BYTES_MAX: usize = 4 << 20;
+pub(crate) const KEPT_BYTES_MAX: usize = 4 << 20;
 
 /// The memory that the decoded metadata of an object takes, in addition to its content.
 const METADATA_BYTES: usize = 1 << 10;
 
 /// The field manager that an object has from its creation until it has its owners again, and a
 /// PersistentVolume until it has its data.
-pub(super) const MANAGER: &str = "k3s-server-undelete";
+pub(crate) const MANAGER: &str = "k3s-server-undelete";
 
 /// The field manager that a Secret has from its replacement until its pods were restarted.
-pub(super) const REPLACING_MANAGER: &str = "k3s-server-undelete-replace";
+pub(crate) const REPLACING_MANAGER: &str = "k3s-server-undelete-replace";
 
 /// The objects that the operator has asked for.
 #[derive(Clone, Debug, Default)]
@@ -36,22 +36,22 @@ pub struct Scope {
 
 /// The identity of an object.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct ObjectId {
-    pub(super) kind: String,
+pub(crate) struct ObjectId {
+    pub(crate) kind: String,
     /// The API group, which is empty for the core group.
-    pub(super) group: String,
+    pub(crate) group: String,
     /// The object's namespace, if it has one that is not the app's.
-    pub(super) other_namespace: Option<String>,
-    pub(super) name: String,
+    pub(crate) other_namespace: Option<String>,
+    pub(crate) name: String,
 }
 
 impl ObjectId {
-    pub(super) fn new(object_type: &ObjectType, name: &str) -> Self {
+    pub(crate) fn new(object_type: &ObjectType, name: &str) -> Self {
         let (group, kind) = object_type.group_and_kind();
         Self { group: group.to_owned(), ..Self::core(kind, name) }
     }
 
-    pub(super) fn core(kind: &str, name: &str) -> Self {
+    pub(crate) fn core(kind: &str, name: &str) -> Self {
         let (kind, name) = (kind.to_owned(), name.to_owned());
         Self { kind, group: String::new(), other_namespace: None, name }
     }
@@ -66,41 +66,41 @@ impl ObjectId {
     }
 
     /// Returns the identity of one of this object's owners, which is in the same namespace.
-    pub(super) fn owner(&self, owner: &Owner) -> Self {
+    pub(crate) fn owner(&self, owner: &Owner) -> Self {
         let other_namespace = self.other_namespace.clone();
         Self { other_namespace, ..Self::new(&owner.object_type, &owner.name) }
     }
 
     /// Returns the name, after the namespace if that is not the app's.
-    pub(super) fn path(&self) -> String {
+    pub(crate) fn path(&self) -> String {
         match &self.other_namespace {
             Some(namespace) => format!("{namespace}/{}", self.name),
             None => self.name.clone(),
         }
     }
 
-    pub(super) fn group_and_kind(&self) -> (&str, &str) {
+    pub(crate) fn group_and_kind(&self) -> (&str, &str) {
         (&self.group, &self.kind)
     }
 
-    pub(super) fn is_claim(&self) -> bool {
+    pub(crate) fn is_claim(&self) -> bool {
         self.group_and_kind() == ("", "PersistentVolumeClaim")
     }
 
-    pub(super) fn is_secret(&self) -> bool {
+    pub(crate) fn is_secret(&self) -> bool {
         self.group_and_kind() == ("", "Secret")
     }
 
-    pub(super) fn is_namespace(&self) -> bool {
+    pub(crate) fn is_namespace(&self) -> bool {
         self.group_and_kind() == ("", "Namespace")
     }
 
-    pub(super) fn is_default_account(&self) -> bool {
+    pub(crate) fn is_default_account(&self) -> bool {
         self.group_and_kind() == ("", "ServiceAccount") && self.name == "default"
     }
 
     /// Returns whether the object keeps pods running, whose readiness it reports.
-    pub(super) fn runs_pods(&self) -> bool {
+    pub(crate) fn runs_pods(&self) -> bool {
         matches!(
             self.group_and_kind(),
             ("apps", "Deployment" | "StatefulSet" | "DaemonSet" | "ReplicaSet")
@@ -117,14 +117,14 @@ impl fmt::Display for ObjectId {
 
 /// The place of a change in a backup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Position {
-    pub(super) revision: i64,
-    pub(super) sub: u32,
+pub(crate) struct Position {
+    pub(crate) revision: i64,
+    pub(crate) sub: u32,
 }
 
 /// The reason why an object is among those of an app.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Relation {
+pub(crate) enum Relation {
     /// It is in the namespace, or was installed or deleted with the app.
     Part,
     /// The app refers to it, but other apps may too, as with a StorageClass. It matters only if it
@@ -134,28 +134,28 @@ pub(super) enum Relation {
 
 /// One object in a backup or in a record.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct StoredObject {
+pub(crate) struct StoredObject {
     /// Its key in the datastore.
-    pub(super) key: String,
-    pub(super) object_type: ObjectType,
-    pub(super) uid: String,
+    pub(crate) key: String,
+    pub(crate) object_type: ObjectType,
+    pub(crate) uid: String,
     /// The change that wrote this value.
-    pub(super) position: Position,
-    pub(super) owners: Vec<Owner>,
-    pub(super) relation: Relation,
-    pub(super) is_selected: bool,
+    pub(crate) position: Position,
+    pub(crate) owners: Vec<Owner>,
+    pub(crate) relation: Relation,
+    pub(crate) is_selected: bool,
     /// Whether it was stored while an `undelete` had not finished it.
-    pub(super) is_unfinished: bool,
+    pub(crate) is_unfinished: bool,
     /// Whether it is a Service with a selector, whose Endpoints Kubernetes makes.
-    pub(super) has_selector: bool,
+    pub(crate) has_selector: bool,
     /// The Helm release that it belongs to, or that it holds.
-    pub(super) release: Option<String>,
+    pub(crate) release: Option<String>,
     /// The reason why it does not come back, as far as the object alone shows that.
-    pub(super) omission: Option<Omission>,
+    pub(crate) omission: Option<Omission>,
     /// The keys of the objects that it needs.
-    pub(super) needs: Vec<String>,
+    pub(crate) needs: Vec<String>,
     /// The content, if memory allows. That of a claim or a record is always kept.
-    pub(super) manifest: Option<Box<Manifest>>,
+    pub(crate) manifest: Option<Box<Manifest>>,
 }
 
 impl StoredObject {
@@ -188,23 +188,23 @@ impl StoredObject {
     }
 
     /// Returns the name of its CustomResourceDefinition, if it is a custom resource.
-    pub(super) fn definition(&self) -> Option<String> {
+    pub(crate) fn definition(&self) -> Option<String> {
         RegistryKey::parse(&self.key)?.definition()
     }
 }
 
 /// The objects of the apps in one namespace.
 #[derive(Default)]
-pub(super) struct Contents {
+pub(crate) struct Contents {
     /// The objects, including the Namespace. They are boxed, because a map has many empty slots.
-    pub(super) objects: BTreeMap<ObjectId, Box<StoredObject>>,
+    pub(crate) objects: BTreeMap<ObjectId, Box<StoredObject>>,
     /// The PersistentVolumes of the namespace's claims, by name.
-    pub(super) volumes: BTreeMap<String, Manifest>,
+    pub(crate) volumes: BTreeMap<String, Manifest>,
     /// The objects that could not be decrypted or decoded, or whose records have no value, by key.
-    pub(super) unreadable: BTreeMap<String, ObjectRecord>,
+    pub(crate) unreadable: BTreeMap<String, ObjectRecord>,
     /// Whether a backup was made while the namespace was being deleted, so that it may lack
     /// objects.
-    pub(super) is_terminating: bool,
+    pub(crate) is_terminating: bool,
     /// The object under each key, because a deletion has only the key.
     ids: BTreeMap<String, ObjectId>,
     /// The objects of a backup outside the namespace that its apps may need, by key.
@@ -214,7 +214,7 @@ pub(super) struct Contents {
 
 impl Contents {
     /// Applies a write in a backup, or a deletion if `value` is `None`.
-    pub(super) fn apply(
+    pub(crate) fn apply(
         &mut self,
         scope: &Scope,
         keys: &SecretKeys,
@@ -295,7 +295,7 @@ impl Contents {
         self.insert(id, Box::new(object));
     }
 
-    pub(super) fn insert(&mut self, id: ObjectId, object: Box<StoredObject>) {
+    pub(crate) fn insert(&mut self, id: ObjectId, object: Box<StoredObject>) {
         self.kept_bytes += object.kept_bytes();
         self.unreadable.remove(&object.key);
         self.ids.insert(object.key.clone(), id.clone());
@@ -303,7 +303,7 @@ impl Contents {
     }
 
     /// Adds the objects outside the namespace that those of a backup need, and frees the rest.
-    pub(super) fn end_backup(&mut self) {
+    pub(crate) fn end_backup(&mut self) {
         let mut outside = std::mem::take(&mut self.outside);
         let mut needs = self.needs();
         while let Some(need) = needs.pop_first() {
@@ -315,7 +315,7 @@ impl Contents {
     }
 
     /// Adds a recorded object, unless an object with its key is known.
-    pub(super) fn add_record(
+    pub(crate) fn add_record(
         &mut self,
         scope: &Scope,
         keys: &SecretKeys,
@@ -337,7 +337,7 @@ impl Contents {
     }
 
     /// Adds or replaces an object whose content stays in memory.
-    pub(super) fn add_manifest(
+    pub(crate) fn add_manifest(
         &mut self,
         scope: &Scope,
         key: &str,
@@ -352,40 +352,40 @@ impl Contents {
     }
 
     /// Returns whether the object with this key is known, even if it cannot be read.
-    pub(super) fn has(&self, key: &str) -> bool {
+    pub(crate) fn has(&self, key: &str) -> bool {
         self.ids.contains_key(key) || self.unreadable.contains_key(key)
     }
 
     /// Returns whether a record has a value that no known key opens.
-    pub(super) fn has_locked_records(&self) -> bool {
+    pub(crate) fn has_locked_records(&self) -> bool {
         self.unreadable.values().any(|record| !record.value.is_empty())
     }
 
     /// Returns the revision of the last change of each object whose record has no value, by key.
-    pub(super) fn records_without_value(&self) -> BTreeMap<String, i64> {
+    pub(crate) fn records_without_value(&self) -> BTreeMap<String, i64> {
         let records = self.unreadable.iter().filter(|(_, record)| record.value.is_empty());
         records.map(|(key, record)| (key.clone(), record.modified)).collect()
     }
 
     /// Removes and returns the object with this key.
-    pub(super) fn take(&mut self, key: &str) -> Option<(ObjectId, Box<StoredObject>)> {
+    pub(crate) fn take(&mut self, key: &str) -> Option<(ObjectId, Box<StoredObject>)> {
         self.objects.remove_entry(self.ids.get(key)?)
     }
 
     /// Keeps the object with this key from coming back.
-    pub(super) fn leave_out(&mut self, key: &str, omission: Omission) {
+    pub(crate) fn leave_out(&mut self, key: &str, omission: Omission) {
         if let Some(object) = self.ids.get(key).and_then(|id| self.objects.get_mut(id)) {
             object.omission = Some(omission);
         }
     }
 
     /// Returns the keys of all objects that the known ones need.
-    pub(super) fn needs(&self) -> BTreeSet<String> {
+    pub(crate) fn needs(&self) -> BTreeSet<String> {
         self.objects.values().flat_map(|object| object.needs.iter().cloned()).collect()
     }
 
     /// Returns the name of a claim's volume, which is empty if it had none.
-    pub(super) fn volume_of(&self, claim: &ObjectId) -> String {
+    pub(crate) fn volume_of(&self, claim: &ObjectId) -> String {
         let manifest = self.objects.get(claim).and_then(|claim| claim.manifest.as_ref());
         manifest.map(|claim| claim.volume_name()).unwrap_or_default()
     }

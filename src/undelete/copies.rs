@@ -12,8 +12,8 @@ use k3s_server_volumes::rules::old_copies::{self, OldCopy};
 
 /// The copies of the deleted claims of one namespace.
 #[derive(Debug, Default)]
-pub(super) struct DeletedCopies {
-    pub(super) deletable: Vec<OldCopy>,
+pub(crate) struct DeletedCopies {
+    pub(crate) deletable: Vec<OldCopy>,
     /// The preview's line for each of `deletable`.
     deletable_lines: Vec<String>,
     /// The preview's line for each volume or copy that stays, with the reason.
@@ -21,7 +21,7 @@ pub(super) struct DeletedCopies {
 }
 
 impl DeletedCopies {
-    pub(super) fn of(state: &VolumeClusterState, namespace: &str) -> Self {
+    pub(crate) fn of(state: &VolumeClusterState, namespace: &str) -> Self {
         let in_use = volumes_in_use(state);
         let earlier = state.bound_volumes().flat_map(|it| choice::predecessors(state, it));
         let missed: BTreeSet<_> = earlier.map(|data| data.volume).collect();
@@ -77,16 +77,16 @@ impl DeletedCopies {
         self.kept_lines.push(line(claim, text));
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.deletable.is_empty() && self.kept_lines.is_empty()
     }
 
-    pub(super) const fn keeps_any(&self) -> bool {
+    pub(crate) const fn keeps_any(&self) -> bool {
         !self.kept_lines.is_empty()
     }
 
     /// Returns the sections of the preview.
-    pub(super) fn preview(&self) -> Vec<String> {
+    pub(crate) fn preview(&self) -> Vec<String> {
         if self.is_empty() {
             return vec!["No deleted claim has copies.".to_owned()];
         }
@@ -107,7 +107,7 @@ fn line(claim: &str, text: &str) -> String {
 }
 
 /// Returns the volumes of a namespace that have a record, and whose claims were deleted.
-pub(super) fn volumes_of_deleted_claims(
+pub(crate) fn volumes_of_deleted_claims(
     state: &VolumeClusterState,
     namespace: &str,
 ) -> Vec<String> {

@@ -14,13 +14,13 @@ use k3s_server_k3s::objects::metadata::ObjectType;
 use k3s_server_k3s::service::api_client::{ApiError, Collection, Detail};
 use serde_json::{Value as Json, json};
 
-use super::cluster::Cluster;
-use super::contents::{MANAGER, ObjectId, StoredObject};
-use super::error::Result;
-use super::failures::Failure;
+use crate::cluster::Cluster;
+use crate::contents::{MANAGER, ObjectId, StoredObject};
+use crate::error::Result;
+use crate::failures::Failure;
 
 /// The result of the attempt to create an object.
-pub(super) enum Creation {
+pub(crate) enum Creation {
     Created { uid: String },
     Refused(ApiError),
     Failed(Failure),
@@ -57,14 +57,14 @@ impl Versions {
 
 /// The creator of custom resources.
 #[derive(Default)]
-pub(super) struct CustomResources {
+pub(crate) struct CustomResources {
     /// The definitions that were read, by name.
     definitions: BTreeMap<String, Versions>,
 }
 
 impl CustomResources {
     /// Creates an object in the version of its collection.
-    pub(super) fn create(
+    pub(crate) fn create(
         &mut self,
         cluster: &mut Cluster,
         collection: &Collection,

@@ -8,37 +8,37 @@ use k3s_server_k3s::objects::manifest::Manifest;
 use k3s_server_k3s::objects::references::refers_to;
 use k3s_server_k3s::objects::registry::{self, RegistryKey};
 
-use super::contents::{Contents, Relation, Scope};
-use super::error::Result;
-use super::kinds::{self, Omission};
-use super::records::client::{DeletionIndex, Records};
-use super::records::format::{Deletion, ObjectRecord};
-use super::records::groups::DeletionGroup;
+use crate::contents::{Contents, Relation, Scope};
+use crate::error::Result;
+use crate::kinds::{self, Omission};
+use crate::records::client::{DeletionIndex, Records};
+use crate::records::format::{Deletion, ObjectRecord};
+use crate::records::groups::DeletionGroup;
 
 /// The resources whose objects have a template for pods.
 const WORKLOADS: [&str; 4] = ["deployments", "statefulsets", "daemonsets", "cronjobs"];
 
 /// The reader of the records of one namespace's apps.
-pub(super) struct RecordReader<'a> {
-    pub(super) records: &'a mut Records,
-    pub(super) index: &'a DeletionIndex,
-    pub(super) scope: &'a Scope,
-    pub(super) keys: &'a SecretKeys,
+pub(crate) struct RecordReader<'a> {
+    pub(crate) records: &'a mut Records,
+    pub(crate) index: &'a DeletionIndex,
+    pub(crate) scope: &'a Scope,
+    pub(crate) keys: &'a SecretKeys,
 }
 
 /// A recorded object outside the namespace that belongs to one of its apps.
-pub(super) struct OutsideObject<'a> {
-    pub(super) deletion: &'a Deletion,
-    pub(super) key: String,
+pub(crate) struct OutsideObject<'a> {
+    pub(crate) deletion: &'a Deletion,
+    pub(crate) key: String,
     /// Whether the object itself names the namespace, and was not only deleted at the same time.
-    pub(super) names_app: bool,
+    pub(crate) names_app: bool,
     record: ObjectRecord,
 }
 
 impl<'a> RecordReader<'a> {
     /// Returns the objects of a group, those outside the namespace that were deleted with it, and
     /// those that they need and that were deleted at another time.
-    pub(super) async fn contents(&mut self, group: &DeletionGroup) -> Result<Contents> {
+    pub(crate) async fn contents(&mut self, group: &DeletionGroup) -> Result<Contents> {
         let mut contents = Contents::default();
         for part in group.parts() {
             for (key, record) in self.records.objects(part).await? {
@@ -57,7 +57,7 @@ impl<'a> RecordReader<'a> {
     }
 
     /// Returns the objects outside the namespace that were deleted with a group.
-    pub(super) async fn outside_objects(
+    pub(crate) async fn outside_objects(
         &mut self,
         group: &DeletionGroup,
     ) -> Result<Vec<OutsideObject<'a>>> {
@@ -169,7 +169,7 @@ impl<'a> RecordReader<'a> {
     }
 
     /// Returns the ids of the deletions with an object that an existing workload refers to.
-    pub(super) async fn deletions_in_use(&mut self) -> Result<BTreeSet<i64>> {
+    pub(crate) async fn deletions_in_use(&mut self) -> Result<BTreeSet<i64>> {
         let namespace = &self.scope.namespace;
         let mut references = BTreeSet::new();
         for resource in WORKLOADS {
@@ -215,7 +215,7 @@ fn charts_of_other_apps<'a>(
 
 /// Returns the deletions of the apps in other namespaces to which all objects of a group belong: as
 /// their HelmCharts, or as the values of those. Returns none if the group has anything else.
-pub(super) async fn apps_elsewhere(
+pub(crate) async fn apps_elsewhere(
     records: &mut Records,
     index: &DeletionIndex,
     group: &DeletionGroup,

@@ -8,23 +8,23 @@ use k3s_server_k3s::objects::references::{first_claim, refers_to};
 use k3s_server_volumes::model::state::VolumeClusterState;
 use k3s_server_volumes::rules::restore::deleted::{self, Completeness, EarlierData};
 
-use super::claims;
-use super::cluster::Cluster;
-use super::contents::{Contents, ObjectId};
-use super::error::Result;
-use super::pausing::{self, Installer};
-use super::plan::{LiveObjects, ObjectPlan, Stage, release_revision};
+use crate::claims;
+use crate::cluster::Cluster;
+use crate::contents::{Contents, ObjectId};
+use crate::error::Result;
+use crate::pausing::{self, Installer};
+use crate::plan::{LiveObjects, ObjectPlan, Stage, release_revision};
 
 /// The annotation of a recreated claim that names the earlier volume whose data `--replace` has
 /// given it. The history of the data does not show which of several earlier volumes was chosen.
-pub(super) const DATA_SOURCE: &str = "k3s-server.io/data-from";
+pub(crate) const DATA_SOURCE: &str = "k3s-server.io/data-from";
 
 /// The label of a Secret whose content `--replace` has replaced.
-pub(super) const COPY_LABEL: &str = "k3s-server.io/replaced";
+pub(crate) const COPY_LABEL: &str = "k3s-server.io/replaced";
 
 /// The way in which an existing object differs from the stored one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Difference {
+pub(crate) enum Difference {
     /// A Secret was created again with other content, which `--replace` undoes.
     Secret,
     /// A Secret was created again, but all data that it belongs to is new and stays.
@@ -39,16 +39,16 @@ pub(super) enum Difference {
 
 /// A claim that has another volume than it had.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct RecreatedClaim {
-    pub(super) volume: String,
-    pub(super) earlier_volume: String,
-    pub(super) data: EarlierData,
-    pub(super) completeness: Completeness,
+pub(crate) struct RecreatedClaim {
+    pub(crate) volume: String,
+    pub(crate) earlier_volume: String,
+    pub(crate) data: EarlierData,
+    pub(crate) completeness: Completeness,
 }
 
 impl Difference {
     /// Returns whether `--replace` removes the difference, now or when its data is reachable.
-    pub(super) const fn is_replaceable(&self) -> bool {
+    pub(crate) const fn is_replaceable(&self) -> bool {
         match self {
             Self::Secret => true,
             Self::Claim(claim) => !matches!(claim.data, EarlierData::Gone),
@@ -57,10 +57,10 @@ impl Difference {
     }
 }
 
-pub(super) type Differences = BTreeMap<ObjectId, Difference>;
+pub(crate) type Differences = BTreeMap<ObjectId, Difference>;
 
 /// Returns the existing objects that may differ from the stored ones in a way that matters.
-pub(super) fn candidates<'a>(
+pub(crate) fn candidates<'a>(
     contents: &Contents,
     plan: &'a ObjectPlan,
     live: &LiveObjects,
@@ -82,7 +82,7 @@ pub(super) fn candidates<'a>(
 }
 
 /// Compares a stored object with the one that has its name now.
-pub(super) fn compare(
+pub(crate) fn compare(
     cluster: &mut Cluster,
     contents: &Contents,
     state: &VolumeClusterState,
@@ -127,7 +127,7 @@ pub(super) fn compare(
 }
 
 /// Returns whether an object has the content and the labels of the stored one.
-pub(super) fn is_as_stored(stored: &Manifest, live: &Manifest) -> bool {
+pub(crate) fn is_as_stored(stored: &Manifest, live: &Manifest) -> bool {
     // The content of another version has other fields.
     let is_comparable = stored.object_type == live.object_type;
     missing_labels(stored, live).is_empty()
@@ -227,7 +227,7 @@ fn compare_claim(
 
 /// Withholds from `--replace` each Secret whose workloads have only claims that keep their new
 /// data, because the earlier password would lock that data.
-pub(super) fn protect_new_data(differences: &mut Differences, contents: &Contents) {
+pub(crate) fn protect_new_data(differences: &mut Differences, contents: &Contents) {
     let with_new_data: BTreeSet<_> = differences
         .iter()
         .filter(|(id, difference)| id.is_claim() && !difference.is_replaceable())

@@ -8,13 +8,13 @@ use k3s_server_k3s::objects::manifest::{Allocation, Manifest};
 use k3s_server_k3s::service::api_client::ApiError;
 use serde_json::{Value as Json, json};
 
-use super::claims::ClaimPlan;
-use super::contents::{MANAGER, REPLACING_MANAGER};
-use super::pausing;
+use crate::claims::ClaimPlan;
+use crate::contents::{MANAGER, REPLACING_MANAGER};
+use crate::pausing;
 
 /// Removes what would tie a new object to others that are gone, and pauses one from which a
 /// controller would upgrade the app. A claim needs its plan.
-pub(super) fn prepare(manifest: &mut Manifest, claim: Option<&ClaimPlan>) {
+pub(crate) fn prepare(manifest: &mut Manifest, claim: Option<&ClaimPlan>) {
     if let Some(paused) = pausing::paused(manifest) {
         *manifest = paused;
     }
@@ -32,7 +32,7 @@ pub(super) fn prepare(manifest: &mut Manifest, claim: Option<&ClaimPlan>) {
 }
 
 /// Returns what a refused Service has to give up, apart from what it has given up already.
-pub(super) fn taken_allocations(
+pub(crate) fn taken_allocations(
     manifest: &Manifest,
     error: &ApiError,
     given_up: &BTreeSet<Allocation>,
@@ -54,7 +54,7 @@ pub(super) fn taken_allocations(
 ///
 /// A creation makes its sender the manager of all fields, and the next server-side apply of Helm,
 /// Flux or `kubectl` would fail with a conflict.
-pub(super) fn finishing_patch(manifest: &Manifest, uid: &str, owners: Vec<Json>) -> Json {
+pub(crate) fn finishing_patch(manifest: &Manifest, uid: &str, owners: Vec<Json>) -> Json {
     let mut managed_fields = manifest.managed_fields();
     managed_fields
         .retain(|entry| entry["manager"] != MANAGER && entry["manager"] != REPLACING_MANAGER);
@@ -73,7 +73,7 @@ pub(super) fn finishing_patch(manifest: &Manifest, uid: &str, owners: Vec<Json>)
 
 /// Returns the patch that reserves a retained volume for the next claim of this name. It fails if
 /// the volume has changed since the preview.
-pub(super) fn reserving_patch(resource_version: &str, namespace: &str, claim: &str) -> Json {
+pub(crate) fn reserving_patch(resource_version: &str, namespace: &str, claim: &str) -> Json {
     json!({
         "metadata": { "resourceVersion": resource_version },
         "spec": {

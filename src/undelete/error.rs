@@ -14,7 +14,7 @@ pub struct UndeleteError {
     pub fix: Option<String>,
 }
 
-pub(super) type Result<T> = std::result::Result<T, UndeleteError>;
+pub(crate) type Result<T> = std::result::Result<T, UndeleteError>;
 
 impl UndeleteError {
     /// Returns an error without a fix.
@@ -22,7 +22,7 @@ impl UndeleteError {
         Self { text: text.to_string(), fix: None }
     }
 
-    pub(super) fn fix(self, fix: impl Into<String>) -> Self {
+    pub(crate) fn fix(self, fix: impl Into<String>) -> Self {
         Self { fix: Some(fix.into()), ..self }
     }
 }

@@ -7,22 +7,22 @@ use std::fmt;
 use http::StatusCode;
 use k3s_server_base::formatting::one_line;
 
-use super::contents::{Contents, ObjectId};
-use super::plan::Stage;
+use crate::contents::{Contents, ObjectId};
+use crate::plan::Stage;
 
 /// The number of failed objects, and of pods that are not ready, that are named.
-pub(super) const NAMED_MAX: usize = 50;
+pub(crate) const NAMED_MAX: usize = 50;
 
 /// The API server's refusal of a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Refusal {
-    pub(super) status: StatusCode,
-    pub(super) reason: String,
+pub(crate) struct Refusal {
+    pub(crate) status: StatusCode,
+    pub(crate) reason: String,
 }
 
 /// The reason why an object is not as the preview has promised.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Failure {
+pub(crate) enum Failure {
     /// The API server has refused it.
     Refused(Refusal),
     /// It exists, but the API server has refused its owners or field managers.
@@ -52,16 +52,16 @@ pub(super) enum Failure {
 
 impl Failure {
     /// Returns whether the cause may be a webhook whose pod does not run yet.
-    pub(super) fn may_be_temporary(&self) -> bool {
+    pub(crate) fn may_be_temporary(&self) -> bool {
         matches!(self, Self::Refused(it) | Self::Unfinished(it) if it.status.is_server_error())
     }
 
-    pub(super) const fn is_consequence(&self) -> bool {
+    pub(crate) const fn is_consequence(&self) -> bool {
         matches!(self, Self::WaitsFor(_) | Self::LacksOwner(_))
     }
 
     /// Returns what the operator has to do before the command can succeed.
-    pub(super) const fn fix(&self) -> Option<&'static str> {
+    pub(crate) const fn fix(&self) -> Option<&'static str> {
         match self {
             Self::Refused(_) | Self::Unfinished(_) | Self::NoPods(_) | Self::Unbound => {
                 Some("remove the causes that Kubernetes has named")
@@ -112,11 +112,11 @@ impl fmt::Display for Failure {
     }
 }
 
-pub(super) type Failures = BTreeMap<ObjectId, Failure>;
+pub(crate) type Failures = BTreeMap<ObjectId, Failure>;
 
 /// Returns the failed object that keeps another one from being created. Without its claim an app
 /// would start empty, and without its Secret an operator would generate a new password.
-pub(super) fn awaited<'a>(
+pub(crate) fn awaited<'a>(
     contents: &Contents,
     failures: &'a Failures,
     id: &ObjectId,

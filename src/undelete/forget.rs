@@ -14,15 +14,15 @@ use k3s_server_volumes::operator::{Operator, ServerAccess};
 use k3s_server_volumes::rules::restore::command::RestoreCommand;
 use k3s_server_volumes::rules::trial;
 
-use super::contents::Scope;
-use super::copies::{DeletedCopies, volumes_of_deleted_claims};
-use super::deletions::RecordReader;
-use super::error::{Result, UndeleteError};
-use super::keys::EncryptionKeys;
-use super::preview::{count, describe_group, when};
-use super::records::client::Records;
-use super::records::format::{self, Deletion};
-use super::records::groups::DeletionGroup;
+use crate::contents::Scope;
+use crate::copies::{DeletedCopies, volumes_of_deleted_claims};
+use crate::deletions::RecordReader;
+use crate::error::{Result, UndeleteError};
+use crate::keys::EncryptionKeys;
+use crate::preview::{count, describe_group, when};
+use crate::records::client::Records;
+use crate::records::format::{self, Deletion};
+use crate::records::groups::DeletionGroup;
 
 /// The number of deletions that the preview names.
 const NAMED_MAX: usize = 50;

@@ -15,7 +15,7 @@ const OWN_FILE: &str = "encryption-provider-config=";
 pub struct EncryptionKeys {
     pub secret_keys: SecretKeys,
     /// Whether the owner has configured the encryption, which may then cover any resource.
-    pub(super) has_own_file: bool,
+    pub(crate) has_own_file: bool,
 }
 
 impl EncryptionKeys {

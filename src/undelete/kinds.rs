@@ -19,7 +19,7 @@ const MANIFEST_FILE: &str = "k3s.cattle.io/v1, Kind=Addon";
 
 /// The resource of K3s' HelmCharts, and the start of the name of the Secret in which its controller
 /// keeps the values of one.
-pub(super) const HELM_CHARTS: &str = "helm.cattle.io/helmcharts";
+pub(crate) const HELM_CHARTS: &str = "helm.cattle.io/helmcharts";
 const CHART_VALUES: &str = "chart-values-";
 
 /// The label of the Endpoints that Kubernetes maintains for a Service.
@@ -60,7 +60,7 @@ const OF_ADD_ONS: [&str; 9] = [
 
 /// The reason why an object that the cluster lacks does not come back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Omission {
+pub(crate) enum Omission {
     Regenerated,
     Event,
     RunsOnce,
@@ -74,17 +74,17 @@ pub(super) enum Omission {
 }
 
 /// Returns the namespace that an object counts to. That of a Namespace is its own name.
-pub(super) fn home_namespace<'a>(key: &RegistryKey<'a>) -> &'a str {
+pub(crate) fn home_namespace<'a>(key: &RegistryKey<'a>) -> &'a str {
     if key.resource == registry::NAMESPACES { key.name } else { key.namespace }
 }
 
 /// Returns whether an object belongs to no app, and is never recorded.
-pub(super) fn is_of_the_cluster(key: &RegistryKey<'_>) -> bool {
+pub(crate) fn is_of_the_cluster(key: &RegistryKey<'_>) -> bool {
     OF_THE_CLUSTER.contains(&key.resource)
 }
 
 /// Returns why the object with this key never comes back, whatever its content.
-pub(super) fn omission_by_key(key: &RegistryKey<'_>) -> Option<Omission> {
+pub(crate) fn omission_by_key(key: &RegistryKey<'_>) -> Option<Omission> {
     match key.resource {
         "events" => Some(Omission::Event),
         "jobs" => Some(Omission::RunsOnce),
@@ -98,12 +98,12 @@ pub(super) fn omission_by_key(key: &RegistryKey<'_>) -> Option<Omission> {
 
 /// Returns whether the objects of a resource have a controller as a rule. That decides for one that
 /// is encrypted, which a server cannot read.
-pub(super) fn is_usually_regenerated(key: &RegistryKey<'_>) -> bool {
+pub(crate) fn is_usually_regenerated(key: &RegistryKey<'_>) -> bool {
     matches!(key.resource, "pods" | "replicasets" | "controllerrevisions" | "endpointslices")
 }
 
 /// Returns why an object never comes back.
-pub(super) fn omission(key: &RegistryKey<'_>, manifest: &Manifest) -> Option<Omission> {
+pub(crate) fn omission(key: &RegistryKey<'_>, manifest: &Manifest) -> Option<Omission> {
     if let Some(omission) = omission_by_key(key) {
         Some(omission)
     } else if key.resource == "pods" && is_one_time_pod(manifest) {
@@ -149,18 +149,18 @@ fn is_built_in(owner: &Owner) -> bool {
 
 /// Returns whether an object only matters together with its owner. A Secret or a claim has data
 /// that the owner cannot make again, so it matters alone too.
-pub(super) fn only_follows_owner(key: &RegistryKey<'_>, manifest: &Manifest) -> bool {
+pub(crate) fn only_follows_owner(key: &RegistryKey<'_>, manifest: &Manifest) -> bool {
     let has_data = matches!(key.resource, registry::SECRETS | registry::CLAIMS);
     !has_data && !manifest.metadata.owners.is_empty()
 }
 
 /// Returns whether a key has the name under which K3s keeps the values of a HelmChart.
-pub(super) fn is_chart_values(key: &RegistryKey<'_>) -> bool {
+pub(crate) fn is_chart_values(key: &RegistryKey<'_>) -> bool {
     key.resource == registry::SECRETS && key.name.starts_with(CHART_VALUES)
 }
 
 /// Returns the Helm release that an object belongs to, or that a Secret holds.
-pub(super) fn release(key: &RegistryKey<'_>, manifest: Option<&Manifest>) -> Option<String> {
+pub(crate) fn release(key: &RegistryKey<'_>, manifest: Option<&Manifest>) -> Option<String> {
     match release_revision(key) {
         Some(revision) => Some(revision.release.to_owned()),
         None => manifest?.metadata.annotations.get(helm::RELEASE_NAME).cloned(),
@@ -168,12 +168,12 @@ pub(super) fn release(key: &RegistryKey<'_>, manifest: Option<&Manifest>) -> Opt
 }
 
 /// Returns the revision of a Helm release that the object with this key holds.
-pub(super) fn release_revision<'a>(key: &RegistryKey<'a>) -> Option<ReleaseRevision<'a>> {
+pub(crate) fn release_revision<'a>(key: &RegistryKey<'a>) -> Option<ReleaseRevision<'a>> {
     if key.resource == registry::SECRETS { ReleaseRevision::of_secret(key.name) } else { None }
 }
 
 /// Returns the namespaces, other than its own, to whose apps an object says that it belongs.
-pub(super) fn served_namespaces(manifest: &Manifest) -> BTreeSet<String> {
+pub(crate) fn served_namespaces(manifest: &Manifest) -> BTreeSet<String> {
     let metadata = &manifest.metadata;
     let mut namespaces = BTreeSet::new();
     namespaces.extend(metadata.annotations.get(helm::RELEASE_NAMESPACE).cloned());
@@ -197,7 +197,7 @@ pub(super) fn served_namespaces(manifest: &Manifest) -> BTreeSet<String> {
 }
 
 /// Returns the keys of the objects without which this one does not work.
-pub(super) fn needs(key: &RegistryKey<'_>, manifest: &Manifest) -> BTreeSet<String> {
+pub(crate) fn needs(key: &RegistryKey<'_>, manifest: &Manifest) -> BTreeSet<String> {
     let mut needs = manifest.references();
     needs.extend(key.definition().map(|name| registry::key(registry::DEFINITIONS, "", &name)));
     needs

@@ -9,12 +9,12 @@ use k3s_server_base::wrap::hanging;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_k3s::objects::registry::RegistryKey;
 
-use super::deletions::apps_elsewhere;
-use super::error::Result;
-use super::kinds;
-use super::preview::{describe_group, selecting_command, when};
-use super::records::client::{DeletionIndex, Records};
-use super::records::groups::{DeletionGroup, least_repeated};
+use crate::deletions::apps_elsewhere;
+use crate::error::Result;
+use crate::kinds;
+use crate::preview::{describe_group, selecting_command, when};
+use crate::records::client::{DeletionIndex, Records};
+use crate::records::groups::{DeletionGroup, least_repeated};
 
 /// The number of deletions that the listing shows: of apps, and of other objects.
 const APPS_MAX: usize = 50;

@@ -7,23 +7,23 @@ use k3s_server_base::fix_steps;
 use k3s_server_base::formatting::one_line;
 use k3s_server_k3s::service::api_client::Detail;
 
-use super::charts;
-use super::claims::ClaimPlan;
-use super::cluster::Cluster;
-use super::contents::ObjectId;
-use super::differences::Difference;
-use super::error::{Result, UndeleteError};
-use super::failures::{Failure, Failures, NAMED_MAX};
-use super::pausing::{Installer, PausedObject};
-use super::pods::{self, READY_TIMEOUT};
-use super::preview::{self, count};
-use super::undeletion::Undeletion;
+use crate::charts;
+use crate::claims::ClaimPlan;
+use crate::cluster::Cluster;
+use crate::contents::ObjectId;
+use crate::differences::Difference;
+use crate::error::{Result, UndeleteError};
+use crate::failures::{Failure, Failures, NAMED_MAX};
+use crate::pausing::{Installer, PausedObject};
+use crate::pods::{self, READY_TIMEOUT};
+use crate::preview::{self, count};
+use crate::undeletion::Undeletion;
 
 /// The number of commands for single objects in one fix.
 const COMMANDS_MAX: usize = 10;
 
 /// Shows a line to the operator. A closed output must not leave the job half done.
-pub(super) fn print(out: &mut dyn Write, line: &str) {
+pub(crate) fn print(out: &mut dyn Write, line: &str) {
     let text = line.replace(|it: char| it.is_control() && it != '\n', " ");
     drop(writeln!(out, "{text}").and_then(|()| out.flush()));
 }
@@ -37,7 +37,7 @@ struct Shortfall {
 
 /// Waits for the pods, and prints the result. Fails unless the app is as it was. `deleted` are the
 /// objects of the app that were missing or recreated before the command began.
-pub(super) fn report(
+pub(crate) fn report(
     undeletion: &Undeletion,
     deleted: &[ObjectId],
     cluster: &mut Cluster,

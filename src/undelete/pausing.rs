@@ -20,13 +20,13 @@ const FINALIZER: &str = "wrangler.cattle.io/on-helm-chart-remove";
 
 /// A kind of object from which a controller installs and upgrades a Helm release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Installer {
+pub(crate) enum Installer {
     K3sChart,
     FluxRelease,
 }
 
 impl Installer {
-    pub(super) fn of(group_and_kind: (&str, &str)) -> Option<Self> {
+    pub(crate) fn of(group_and_kind: (&str, &str)) -> Option<Self> {
         match group_and_kind {
             ("helm.cattle.io", "HelmChart") => Some(Self::K3sChart),
             ("helm.toolkit.fluxcd.io", "HelmRelease") => Some(Self::FluxRelease),
@@ -34,7 +34,7 @@ impl Installer {
         }
     }
 
-    pub(super) fn is_paused(self, object: &Json) -> bool {
+    pub(crate) fn is_paused(self, object: &Json) -> bool {
         match self {
             Self::K3sChart => object["metadata"]["annotations"][UNMANAGED].is_string(),
             Self::FluxRelease => object["spec"]["suspend"] == true,
@@ -42,7 +42,7 @@ impl Installer {
     }
 
     /// Returns the command that pauses an existing object.
-    pub(super) fn pausing_command(self, object: &Json) -> String {
+    pub(crate) fn pausing_command(self, object: &Json) -> String {
         let patch = match self {
             Self::K3sChart => {
                 let mut finalizers = items(&object["metadata"]["finalizers"]).to_vec();
@@ -56,7 +56,7 @@ impl Installer {
     }
 
     /// Returns the command that deletes an existing object, and leaves its app installed.
-    pub(super) fn deleting_command(self, object: &Json) -> String {
+    pub(crate) fn deleting_command(self, object: &Json) -> String {
         let pausing = self.pausing_command(object);
         format!("{pausing} && kubectl delete {}", target(self.resource(), object))
     }
@@ -72,7 +72,7 @@ impl Installer {
 
 /// Returns the `spec` of a HelmChart or a HelmRelease, without the fields that pausing it and
 /// handing it back change.
-pub(super) fn owners_spec(object: &Json) -> Json {
+pub(crate) fn owners_spec(object: &Json) -> Json {
     let mut spec = object["spec"].as_object().cloned().unwrap_or_default();
     spec.remove("failurePolicy");
     spec.remove("suspend");
@@ -93,7 +93,7 @@ fn patching(resource: &str, object: &Json, patch: &Json) -> String {
 
 /// Returns a HelmChart or a HelmRelease in the form that its controller ignores. Returns `None` for
 /// any other object, and for one that is too malformed for the API server to accept.
-pub(super) fn paused(manifest: &Manifest) -> Option<Manifest> {
+pub(crate) fn paused(manifest: &Manifest) -> Option<Manifest> {
     let installer = Installer::of(manifest.object_type.group_and_kind())?;
     let mut object = manifest.json();
 
@@ -116,17 +116,17 @@ pub(super) fn paused(manifest: &Manifest) -> Option<Manifest> {
 }
 
 /// A paused object in the cluster.
-pub(super) struct PausedObject {
-    pub(super) installer: Installer,
-    pub(super) object: Json,
+pub(crate) struct PausedObject {
+    pub(crate) installer: Installer,
+    pub(crate) object: Json,
     /// Whether a HelmChartConfig exists for it, whose `failurePolicy` overrides its own.
-    pub(super) has_config: bool,
+    pub(crate) has_config: bool,
 }
 
 impl PausedObject {
     /// Returns the paragraph that says how the owner hands the object back, and what that does.
     /// `undeleted` is the namespace that the command has brought back.
-    pub(super) fn explain(&self, undeleted: &str) -> String {
+    pub(crate) fn explain(&self, undeleted: &str) -> String {
         let mut steps = Vec::new();
         let app_namespace = text(&self.object["spec"]["targetNamespace"]);
         if !app_namespace.is_empty() && app_namespace != undeleted {

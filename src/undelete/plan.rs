@@ -8,30 +8,30 @@ use k3s_server_k3s::objects::metadata::Metadata;
 use k3s_server_k3s::objects::references::refers_to;
 use serde_json::Value as Json;
 
-use super::contents::{
+use crate::contents::{
     Contents, MANAGER, ObjectId, REPLACING_MANAGER, Relation, Scope, StoredObject,
 };
-use super::kinds::Omission;
+use crate::kinds::Omission;
 
 /// The state of an object that exists in the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct LiveObject {
-    pub(super) uid: String,
-    pub(super) is_being_deleted: bool,
-    pub(super) has_owners: bool,
+pub(crate) struct LiveObject {
+    pub(crate) uid: String,
+    pub(crate) is_being_deleted: bool,
+    pub(crate) has_owners: bool,
     /// Whether an interrupted `undelete` has created it.
-    pub(super) is_unfinished: bool,
+    pub(crate) is_unfinished: bool,
     /// Whether an interrupted `undelete --replace` has changed it.
-    pub(super) is_half_replaced: bool,
+    pub(crate) is_half_replaced: bool,
     /// The revision of its last change.
-    pub(super) revision: i64,
+    pub(crate) revision: i64,
     /// The status of the Helm release, if it is the Secret of one.
-    pub(super) release_status: ReleaseStatus,
+    pub(crate) release_status: ReleaseStatus,
 }
 
 /// The state of one revision of a Helm release.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum ReleaseStatus {
+pub(crate) enum ReleaseStatus {
     #[default]
     InUse,
     Superseded,
@@ -39,7 +39,7 @@ pub(super) enum ReleaseStatus {
 }
 
 impl LiveObject {
-    pub(super) fn of(object: &Json) -> Self {
+    pub(crate) fn of(object: &Json) -> Self {
         let metadata = Metadata::of_json(&object["metadata"]);
         let release_status = if helm::is_uninstalled(&metadata) {
             ReleaseStatus::Uninstalled
@@ -62,11 +62,11 @@ impl LiveObject {
 }
 
 /// The objects that the cluster has in the namespace.
-pub(super) type LiveObjects = BTreeMap<ObjectId, LiveObject>;
+pub(crate) type LiveObjects = BTreeMap<ObjectId, LiveObject>;
 
 /// The groups of objects, in the order of their creation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Stage {
+pub(crate) enum Stage {
     Namespace,
     Definitions,
     /// ServiceAccounts, because Kubernetes deletes a token whose account does not exist.
@@ -83,7 +83,7 @@ pub(super) enum Stage {
 }
 
 impl Stage {
-    pub(super) const ALL: [Self; 8] = [
+    pub(crate) const ALL: [Self; 8] = [
         Self::Namespace,
         Self::Definitions,
         Self::Accounts,
@@ -94,7 +94,7 @@ impl Stage {
         Self::Quotas,
     ];
 
-    pub(super) fn of(id: &ObjectId) -> Self {
+    pub(crate) fn of(id: &ObjectId) -> Self {
         match id.group_and_kind() {
             ("", "Namespace") => Self::Namespace,
             ("apiextensions.k8s.io", _) => Self::Definitions,
@@ -111,21 +111,21 @@ impl Stage {
 
 /// What happens to the selected objects.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct ObjectPlan {
+pub(crate) struct ObjectPlan {
     /// The objects to create.
-    pub(super) missing: BTreeSet<ObjectId>,
+    pub(crate) missing: BTreeSet<ObjectId>,
     /// The objects that an interrupted command has created, and not finished.
-    pub(super) unfinished: BTreeSet<ObjectId>,
+    pub(crate) unfinished: BTreeSet<ObjectId>,
     /// The claims that another client has created while an interrupted command had yet to restore
     /// their volumes.
-    pub(super) unfilled: BTreeSet<ObjectId>,
-    pub(super) left_out: BTreeMap<Omission, Vec<ObjectId>>,
+    pub(crate) unfilled: BTreeSet<ObjectId>,
+    pub(crate) left_out: BTreeMap<Omission, Vec<ObjectId>>,
     /// The objects that exist, and stay as they are.
-    pub(super) existing: Vec<ObjectId>,
+    pub(crate) existing: Vec<ObjectId>,
 }
 
 impl ObjectPlan {
-    pub(super) fn new(contents: &Contents, scope: &Scope, live: &LiveObjects) -> Self {
+    pub(crate) fn new(contents: &Contents, scope: &Scope, live: &LiveObjects) -> Self {
         let selected = selected(contents, scope);
         let mut plan = Self::default();
         for &id in &selected {
@@ -158,18 +158,18 @@ impl ObjectPlan {
     }
 
     /// Returns the objects that the command creates, finishes or gives their data.
-    pub(super) fn work(&self) -> impl Iterator<Item = &ObjectId> {
+    pub(crate) fn work(&self) -> impl Iterator<Item = &ObjectId> {
         self.missing.iter().chain(&self.unfinished).chain(&self.unfilled)
     }
 
     /// Returns whether there is anything to bring back.
-    pub(super) fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         self.work().next().is_some()
     }
 
     /// Returns the objects that were deleted after they were stored, whether or not others have
     /// their names now.
-    pub(super) fn deleted<'a>(
+    pub(crate) fn deleted<'a>(
         &'a self,
         contents: &'a Contents,
         live: &'a LiveObjects,
@@ -182,12 +182,12 @@ impl ObjectPlan {
     }
 
     /// Returns whether there is no object that the operator has asked for.
-    pub(super) fn selects_nothing(&self) -> bool {
+    pub(crate) fn selects_nothing(&self) -> bool {
         *self == Self::default()
     }
 
     /// Returns the claims that still exist, but are about to disappear.
-    pub(super) fn terminating_claims(&self) -> impl Iterator<Item = &ObjectId> {
+    pub(crate) fn terminating_claims(&self) -> impl Iterator<Item = &ObjectId> {
         let terminating = self.left_out.get(&Omission::IsBeingDeleted);
         terminating.into_iter().flatten().filter(|id| id.is_claim())
     }
@@ -245,7 +245,7 @@ fn selected<'a>(contents: &'a Contents, scope: &Scope) -> Vec<&'a ObjectId> {
 }
 
 /// Returns the revision of a Helm release that a Secret of the namespace holds.
-pub(super) fn release_revision(id: &ObjectId) -> Option<ReleaseRevision<'_>> {
+pub(crate) fn release_revision(id: &ObjectId) -> Option<ReleaseRevision<'_>> {
     if !id.is_secret() || id.other_namespace.is_some() {
         return None;
     }
@@ -253,7 +253,7 @@ pub(super) fn release_revision(id: &ObjectId) -> Option<ReleaseRevision<'_>> {
 }
 
 /// Returns the latest revision of a release among these objects, with its number.
-pub(super) fn latest_revision<'a, T>(
+pub(crate) fn latest_revision<'a, T>(
     objects: &'a BTreeMap<ObjectId, T>,
     release: &str,
 ) -> Option<(u32, &'a ObjectId)> {

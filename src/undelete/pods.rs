@@ -13,13 +13,13 @@ use k3s_server_k3s::objects::metadata::ObjectType;
 use k3s_server_k3s::service::api_client::Detail;
 use serde_json::{Value as Json, json};
 
-use super::cluster::Cluster;
-use super::contents::{Contents, ObjectId};
-use super::error::Result;
-use super::failures::{Failure, Failures, NAMED_MAX};
+use crate::cluster::Cluster;
+use crate::contents::{Contents, ObjectId};
+use crate::error::Result;
+use crate::failures::{Failure, Failures, NAMED_MAX};
 
 /// The time for which the command waits until the pods are ready.
-pub(super) const READY_TIMEOUT: Duration = Duration::from_mins(2);
+pub(crate) const READY_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// The time for which the creation of pods has to be refused before the command stops waiting. A
 /// controller tries again several times within it.
@@ -28,7 +28,7 @@ const REFUSED_FOR: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(500);
 
 /// Repeats a check until it holds or the time is over, and returns its last result.
-pub(super) fn poll(timeout: Duration, mut holds: impl FnMut() -> Result<bool>) -> Result<bool> {
+pub(crate) fn poll(timeout: Duration, mut holds: impl FnMut() -> Result<bool>) -> Result<bool> {
     let began = Instant::now();
     while !holds()? {
         if began.elapsed() > timeout {
@@ -40,7 +40,7 @@ pub(super) fn poll(timeout: Duration, mut holds: impl FnMut() -> Result<bool>) -
 }
 
 /// Waits until these workloads are ready, and returns the failures of those that are not.
-pub(super) fn wait_for_workloads(
+pub(crate) fn wait_for_workloads(
     cluster: &mut Cluster,
     contents: &Contents,
     workloads: &[&ObjectId],
@@ -59,7 +59,7 @@ pub(super) fn wait_for_workloads(
 
 /// Waits until the pods are ready that use the claims with these keys, and returns the failures of
 /// those that are not.
-pub(super) fn wait_for_users(cluster: &mut Cluster, claims: &BTreeSet<String>) -> Result<Failures> {
+pub(crate) fn wait_for_users(cluster: &mut Cluster, claims: &BTreeSet<String>) -> Result<Failures> {
     let mut failures = Failures::new();
     poll(READY_TIMEOUT, || {
         failures.clear();
@@ -108,7 +108,7 @@ fn refusals_in_events(cluster: &mut Cluster) -> Result<BTreeMap<String, String>>
 
 /// Returns Kubernetes' reason why a workload cannot create its pods. A StatefulSet and a DaemonSet
 /// have no condition for that, and their events outlast the cause.
-pub(super) fn refusal(workload: &Json, events: &BTreeMap<String, String>) -> Option<String> {
+pub(crate) fn refusal(workload: &Json, events: &BTreeMap<String, String>) -> Option<String> {
     let status = &workload["status"];
     let conditions = items(&status["conditions"]);
     if let Some(failure) = conditions.iter().find(|it| it["type"] == "ReplicaFailure") {
@@ -121,7 +121,7 @@ pub(super) fn refusal(workload: &Json, events: &BTreeMap<String, String>) -> Opt
 }
 
 /// Returns whether a workload has all its pods ready.
-pub(super) fn is_ready(kind: &str, object: &Json) -> bool {
+pub(crate) fn is_ready(kind: &str, object: &Json) -> bool {
     let status = &object["status"];
     let number = |value: &Json| value.as_u64().unwrap_or(0);
     match kind {
@@ -135,7 +135,7 @@ pub(super) fn is_ready(kind: &str, object: &Json) -> bool {
 }
 
 /// Returns the pods of the namespace that refer to an object with one of these keys.
-pub(super) fn referring_to(
+pub(crate) fn referring_to(
     cluster: &mut Cluster,
     keys: &BTreeSet<String>,
 ) -> Result<Vec<Manifest>> {
@@ -150,7 +150,7 @@ pub(super) fn referring_to(
 }
 
 /// Says how many pods of the namespace are ready, and why the others are not.
-pub(super) fn describe_pods(cluster: &mut Cluster) -> Result<String> {
+pub(crate) fn describe_pods(cluster: &mut Cluster) -> Result<String> {
     let collection = cluster.collection(&ObjectType::new("v1", "Pod"))?;
     let mut pods = Vec::new();
     cluster.api.each(&collection, Detail::Whole, &mut |pod| pods.extend(json::app_pod(pod)))?;

@@ -7,13 +7,13 @@ use k3s_server_k3s::objects::registry::RegistryKey;
 use k3s_server_volumes::rules::choice::Candidate;
 use k3s_server_volumes::rules::restore::deleted::{Completeness, EarlierData, MissingData};
 
-use super::claims::{ClaimPlan, CopyPlan, VolumeStep};
-use super::contents::ObjectId;
-use super::differences::{Difference, RecreatedClaim};
-use super::kinds::Omission;
-use super::pausing::Installer;
-use super::records::groups::{DeletionGroup, least_repeated};
-use super::undeletion::{Source, Undeletion};
+use crate::claims::{ClaimPlan, CopyPlan, VolumeStep};
+use crate::contents::ObjectId;
+use crate::differences::{Difference, RecreatedClaim};
+use crate::kinds::Omission;
+use crate::pausing::Installer;
+use crate::records::groups::{DeletionGroup, least_repeated};
+use crate::undeletion::{Source, Undeletion};
 
 /// The number of names of one kind that are listed for the objects that come back, and for others.
 const NAMES_MAX: usize = 50;
@@ -73,7 +73,7 @@ fn section(title: &str, mut lines: Vec<String>) -> Vec<String> {
 }
 
 /// Returns a number of objects with its noun.
-pub(super) fn count(objects: usize) -> String {
+pub(crate) fn count(objects: usize) -> String {
     if objects == 1 { "1 object".to_owned() } else { format!("{objects} objects") }
 }
 
@@ -82,7 +82,7 @@ fn age(time: i64, now: i64) -> String {
 }
 
 /// Returns a time with its distance from now.
-pub(super) fn when(time: i64, now: i64) -> String {
+pub(crate) fn when(time: i64, now: i64) -> String {
     format!("{} ago ({})", age(time, now), to_the_minute(time))
 }
 
@@ -120,7 +120,7 @@ fn describe_key(key: &str) -> String {
 
 /// Returns the number of a group's objects, with its workloads and claims or else its first
 /// objects.
-pub(super) fn describe_group(group: &DeletionGroup) -> String {
+pub(crate) fn describe_group(group: &DeletionGroup) -> String {
     let parts = group.parts();
     let keys = group.main_keys();
     let objects =
@@ -279,7 +279,7 @@ fn replaced(undeletion: &Undeletion, now: i64) -> Vec<String> {
 }
 
 /// Returns the end of a sentence about an object that stays different.
-pub(super) fn describe_difference(difference: &Difference) -> &'static str {
+pub(crate) fn describe_difference(difference: &Difference) -> &'static str {
     match difference {
         Difference::Secret => "was created again with other content, and needs --replace",
         Difference::SecretOfNewData => {
@@ -310,7 +310,7 @@ fn first_lines(mut lines: Vec<String>, lines_max: usize) -> Vec<String> {
 }
 
 /// Returns a sentence for each object whose content is not available.
-pub(super) fn losses(undeletion: &Undeletion) -> Vec<String> {
+pub(crate) fn losses(undeletion: &Undeletion) -> Vec<String> {
     let mut sentences = Vec::new();
     for (key, record) in &undeletion.contents.unreadable {
         let is_record = matches!(undeletion.source, Source::Records { .. });
@@ -334,7 +334,7 @@ pub(super) fn losses(undeletion: &Undeletion) -> Vec<String> {
 
 /// Returns the sentence about custom resources in another namespace that went with their
 /// definition.
-pub(super) fn describe_dependent(group: &DeletionGroup) -> String {
+pub(crate) fn describe_dependent(group: &DeletionGroup) -> String {
     let namespace = one_line(group.namespace());
     format!(
         "{namespace} has lost custom resources with their definitions: {}",
@@ -343,7 +343,7 @@ pub(super) fn describe_dependent(group: &DeletionGroup) -> String {
 }
 
 /// Returns the command that brings a group back.
-pub(super) fn selecting_command(group: &DeletionGroup) -> String {
+pub(crate) fn selecting_command(group: &DeletionGroup) -> String {
     let namespace = quoted(&one_line(group.namespace()));
     format!("k3s-server undelete {namespace} --deletion {}", group.id())
 }

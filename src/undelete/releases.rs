@@ -11,14 +11,14 @@ use k3s_server_k3s::objects::manifest::Manifest;
 use k3s_server_k3s::objects::registry;
 use k3s_server_k3s::service::api_client::Detail;
 
-use super::cluster::{Cluster, secret_type};
-use super::contents::{Contents, Position, Relation, Scope};
-use super::error::{Result, UndeleteError};
-use super::plan::{ObjectPlan, ReleaseStatus, latest_revision, release_revision};
+use crate::cluster::{Cluster, secret_type};
+use crate::contents::{Contents, Position, Relation, Scope};
+use crate::error::{Result, UndeleteError};
+use crate::plan::{ObjectPlan, ReleaseStatus, latest_revision, release_revision};
 
 /// Gives the contents a deployed revision of each release whose objects were deleted. An existing
 /// Secret stays as it is, and gets a successor, as with `helm rollback`.
-pub(super) fn add_deployed_revisions(
+pub(crate) fn add_deployed_revisions(
     contents: &mut Contents,
     cluster: &mut Cluster,
     scope: &Scope,

@@ -20,16 +20,16 @@ use k3s_server_volumes::operator::{Operator, ServerAccess};
 use k3s_server_volumes::rules::restore::command::RestoreCommand;
 use serde_json::{Value as Json, json};
 
-use super::backups::LazyBackups;
-use super::cluster::{Cluster, claim_type, secret_type};
-use super::contents::{ObjectId, REPLACING_MANAGER};
-use super::differences::{self, COPY_LABEL, DATA_SOURCE, Difference};
-use super::error::{Result, UndeleteError};
-use super::failures::{Failure, Failures};
-use super::outcome::print;
-use super::plan::LiveObject;
-use super::pods::{self, READY_TIMEOUT, poll};
-use super::undeletion::Undeletion;
+use crate::backups::LazyBackups;
+use crate::cluster::{Cluster, claim_type, secret_type};
+use crate::contents::{ObjectId, REPLACING_MANAGER};
+use crate::differences::{self, COPY_LABEL, DATA_SOURCE, Difference};
+use crate::error::{Result, UndeleteError};
+use crate::failures::{Failure, Failures};
+use crate::outcome::print;
+use crate::plan::LiveObject;
+use crate::pods::{self, READY_TIMEOUT, poll};
+use crate::undeletion::Undeletion;
 
 /// The part of a Secret's name that the name of its copy keeps. A name may have 253 characters.
 const COPIED_NAME_BYTES: usize = 220;
@@ -39,7 +39,7 @@ fn pod_type() -> ObjectType {
 }
 
 /// The replacements of one command.
-pub(super) struct Replacement<'a, 'b> {
+pub(crate) struct Replacement<'a, 'b> {
     undeletion: &'a Undeletion,
     backups: &'a LazyBackups<'b>,
     /// The pods that may have read a Secret before it was replaced.
@@ -47,11 +47,11 @@ pub(super) struct Replacement<'a, 'b> {
 }
 
 impl<'a, 'b> Replacement<'a, 'b> {
-    pub(super) const fn new(undeletion: &'a Undeletion, backups: &'a LazyBackups<'b>) -> Self {
+    pub(crate) const fn new(undeletion: &'a Undeletion, backups: &'a LazyBackups<'b>) -> Self {
         Self { undeletion, backups, outdated_pods: Vec::new() }
     }
 
-    pub(super) fn secrets(&self) -> Vec<&'a ObjectId> {
+    pub(crate) fn secrets(&self) -> Vec<&'a ObjectId> {
         self.undeletion.replaced().map(|(id, _)| id).filter(|id| id.is_secret()).collect()
     }
 
@@ -60,7 +60,7 @@ impl<'a, 'b> Replacement<'a, 'b> {
         self.backups.each_manifest(source.backup(), contents, &self.secrets(), visit)
     }
 
-    pub(super) fn replace_secrets(
+    pub(crate) fn replace_secrets(
         &mut self,
         cluster: &mut Cluster,
         out: &mut dyn Write,
@@ -79,7 +79,7 @@ impl<'a, 'b> Replacement<'a, 'b> {
     }
 
     /// Restores the earlier data into the new volumes, while the pods of all of them are stopped.
-    pub(super) fn replace_data(&self, cluster: &mut Cluster, out: &mut dyn Write) -> Result<()> {
+    pub(crate) fn replace_data(&self, cluster: &mut Cluster, out: &mut dyn Write) -> Result<()> {
         let mut claims = BTreeMap::new();
         for (id, difference) in self.undeletion.replaced() {
             if let Difference::Claim(claim) = difference {
@@ -120,7 +120,7 @@ impl<'a, 'b> Replacement<'a, 'b> {
 
     /// Deletes the pods that still run with a replaced Secret, and waits until they have ended.
     /// Returns the failures of those that no controller would create again.
-    pub(super) fn restart_pods(
+    pub(crate) fn restart_pods(
         &self,
         cluster: &mut Cluster,
         out: &mut dyn Write,
@@ -151,7 +151,7 @@ impl<'a, 'b> Replacement<'a, 'b> {
     }
 
     /// Returns the failures of the Secrets that a controller has changed again.
-    pub(super) fn verify(&self, cluster: &mut Cluster) -> Result<Failures> {
+    pub(crate) fn verify(&self, cluster: &mut Cluster) -> Result<Failures> {
         let mut failures = Failures::new();
         self.each_secret(&mut |id, stored| {
             let live = cluster.get_like(id, &stored)?;

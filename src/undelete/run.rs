@@ -15,20 +15,20 @@ use k3s_server_volumes::model::records::DirectoryState;
 use k3s_server_volumes::operator::{Operator, ServerAccess};
 use k3s_server_volumes::rules::restore::command::RestoreCommand;
 
-use super::backups::LazyBackups;
-use super::claims::{ClaimPlan, VolumeStep};
-use super::cluster::{Cluster, volume_type};
-use super::contents::{MANAGER, ObjectId};
-use super::custom::{Creation, CustomResources};
-use super::edits;
-use super::error::{Result, UndeleteError};
-use super::failures::{self, Failure, Failures, Refusal};
-use super::outcome::{self, print};
-use super::plan::{LiveObject, Stage};
-use super::pods::{self, poll};
-use super::preview::count;
-use super::replace::Replacement;
-use super::undeletion::{Source, Undeletion};
+use crate::backups::LazyBackups;
+use crate::claims::{ClaimPlan, VolumeStep};
+use crate::cluster::{Cluster, volume_type};
+use crate::contents::{MANAGER, ObjectId};
+use crate::custom::{Creation, CustomResources};
+use crate::edits;
+use crate::error::{Result, UndeleteError};
+use crate::failures::{self, Failure, Failures, Refusal};
+use crate::outcome::{self, print};
+use crate::plan::{LiveObject, Stage};
+use crate::pods::{self, poll};
+use crate::preview::count;
+use crate::replace::Replacement;
+use crate::undeletion::{Source, Undeletion};
 
 /// The time for which the command waits until a claim is bound, until a new definition is served,
 /// and until a webhook responds whose pod is ready.

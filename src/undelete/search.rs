@@ -10,20 +10,20 @@ use k3s_server_k3s::service::api_client::Detail;
 use k3s_server_volumes::model::state::VolumeClusterState;
 use k3s_server_volumes::rules::restore::deleted::EarlierData;
 
-use super::backups::LazyBackups;
-use super::charts;
-use super::claims::{ClaimPlan, LiveVolume, MissingClaim};
-use super::cluster::{Cluster, claim_type, volume_type};
-use super::contents::{Contents, ObjectId, Relation};
-use super::differences::{Difference, Differences, RecreatedClaim};
-use super::error::{Result, UndeleteError};
-use super::plan::Stage;
-use super::pods::poll;
-use super::records::client::DeletionIndex;
-use super::records::groups::DeletionGroup;
-use super::sources::{Candidate, Sources};
-use super::terminating;
-use super::undeletion::{Request, Source, SourceChoice, Undeletion};
+use crate::backups::LazyBackups;
+use crate::charts;
+use crate::claims::{ClaimPlan, LiveVolume, MissingClaim};
+use crate::cluster::{Cluster, claim_type, volume_type};
+use crate::contents::{Contents, ObjectId, Relation};
+use crate::differences::{Difference, Differences, RecreatedClaim};
+use crate::error::{Result, UndeleteError};
+use crate::plan::Stage;
+use crate::pods::poll;
+use crate::records::client::DeletionIndex;
+use crate::records::groups::DeletionGroup;
+use crate::sources::{Candidate, Sources};
+use crate::terminating;
+use crate::undeletion::{Request, Source, SourceChoice, Undeletion};
 
 /// The time within which the provisioner normally deletes a volume.
 const DELETION_TIMEOUT: Duration = Duration::from_mins(1);

@@ -4,40 +4,40 @@ use std::collections::BTreeSet;
 
 use k3s_server_volumes::model::state::VolumeClusterState;
 
-use super::backups::{Backup, LazyBackups};
-use super::cluster::Cluster;
-use super::contents::{Contents, Relation};
-use super::deletions::RecordReader;
-use super::differences::{self, Differences};
-use super::error::Result;
-use super::plan::ObjectPlan;
-use super::records::client::DeletionIndex;
-use super::records::groups::DeletionGroup;
-use super::releases;
-use super::undeletion::{Request, Source};
+use crate::backups::{Backup, LazyBackups};
+use crate::cluster::Cluster;
+use crate::contents::{Contents, Relation};
+use crate::deletions::RecordReader;
+use crate::differences::{self, Differences};
+use crate::error::Result;
+use crate::plan::ObjectPlan;
+use crate::records::client::DeletionIndex;
+use crate::records::groups::DeletionGroup;
+use crate::releases;
+use crate::undeletion::{Request, Source};
 
 /// The number of backups that are searched for what the records lack.
 const SUPPLEMENTS_MAX: usize = 10;
 
 /// A source that has been compared with the cluster.
-pub(super) struct Candidate {
-    pub(super) source: Source,
-    pub(super) contents: Contents,
-    pub(super) plan: ObjectPlan,
+pub(crate) struct Candidate {
+    pub(crate) source: Source,
+    pub(crate) contents: Contents,
+    pub(crate) plan: ObjectPlan,
 }
 
 /// The places that one command can take objects from.
-pub(super) struct Sources<'a, 'b> {
-    pub(super) backups: &'a mut LazyBackups<'b>,
-    pub(super) cluster: &'a mut Cluster,
-    pub(super) request: &'a Request,
-    pub(super) index: DeletionIndex,
+pub(crate) struct Sources<'a, 'b> {
+    pub(crate) backups: &'a mut LazyBackups<'b>,
+    pub(crate) cluster: &'a mut Cluster,
+    pub(crate) request: &'a Request,
+    pub(crate) index: DeletionIndex,
     /// The reasons why backups could not be searched for what the records lack.
-    pub(super) unreadable: BTreeSet<String>,
+    pub(crate) unreadable: BTreeSet<String>,
 }
 
 impl Sources<'_, '_> {
-    pub(super) fn with_reader<T>(
+    pub(crate) fn with_reader<T>(
         &self,
         read: impl AsyncFnOnce(&mut RecordReader<'_>) -> Result<T>,
     ) -> Result<T> {
@@ -53,13 +53,13 @@ impl Sources<'_, '_> {
         })
     }
 
-    pub(super) fn read_records(&mut self, group: &DeletionGroup) -> Result<Candidate> {
+    pub(crate) fn read_records(&mut self, group: &DeletionGroup) -> Result<Candidate> {
         let contents = self.with_reader(async |reader| reader.contents(group).await)?;
         self.compare(Source::Records { group: group.clone(), supplement: None }, contents)
     }
 
     /// Reads a backup, and compares it with the cluster.
-    pub(super) fn read_backup(&mut self, backup: &Backup) -> Result<Candidate> {
+    pub(crate) fn read_backup(&mut self, backup: &Backup) -> Result<Candidate> {
         let contents = self.backups.get()?.scan(backup, &self.request.scope)?;
         self.compare(Source::Backup(backup.clone()), contents)
     }
@@ -72,7 +72,7 @@ impl Sources<'_, '_> {
 
     /// Adds what takes too long to read for every candidate: the objects that only a backup can
     /// open or supply, and a deployed revision of each Helm release.
-    pub(super) fn complete(&mut self, chosen: &mut Candidate) -> Result<()> {
+    pub(crate) fn complete(&mut self, chosen: &mut Candidate) -> Result<()> {
         let Candidate { source, contents, plan } = chosen;
         match source {
             Source::Records { supplement, .. } => {
@@ -180,7 +180,7 @@ impl Sources<'_, '_> {
     }
 
     /// Returns how the existing objects differ from those of a source.
-    pub(super) fn differences(
+    pub(crate) fn differences(
         &mut self,
         candidate: &Candidate,
         state: &VolumeClusterState,

@@ -10,15 +10,15 @@ use k3s_server_k3s::objects::references::refers_to;
 use k3s_server_k3s::objects::registry;
 use k3s_server_k3s::service::api_client::Detail;
 
-use super::claims::LiveVolume;
-use super::cluster::{Cluster, claim_type, volume_type};
-use super::contents::ObjectId;
-use super::error::{Result, UndeleteError};
-use super::pods;
-use super::sources::Candidate;
+use crate::claims::LiveVolume;
+use crate::cluster::{Cluster, claim_type, volume_type};
+use crate::contents::ObjectId;
+use crate::error::{Result, UndeleteError};
+use crate::pods;
+use crate::sources::Candidate;
 
 /// Fails if any claim is being deleted, because that is the latest deletion in the namespace.
-pub(super) fn check_all_claims(cluster: &mut Cluster) -> Result<()> {
+pub(crate) fn check_all_claims(cluster: &mut Cluster) -> Result<()> {
     for id in terminating_claims(cluster) {
         let claim = TerminatingClaim::read(cluster, &id)?;
         if !claim.is_ephemeral {
@@ -31,7 +31,7 @@ pub(super) fn check_all_claims(cluster: &mut Cluster) -> Result<()> {
 
 /// Fails if a claim of the chosen app is being deleted, because its StatefulSet would make an empty
 /// one.
-pub(super) fn check_claims_of(cluster: &mut Cluster, chosen: &Candidate) -> Result<()> {
+pub(crate) fn check_claims_of(cluster: &mut Cluster, chosen: &Candidate) -> Result<()> {
     let needs = chosen.plan.work().flat_map(|id| &chosen.contents.objects[id].needs);
     let needs: BTreeSet<_> = needs.collect();
 

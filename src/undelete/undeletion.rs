@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use k3s_server_base::fix_steps::quoted;
 use k3s_server_k3s::objects::registry;
 
-use super::backups::Backup;
-use super::claims::ClaimPlan;
-use super::contents::{Contents, ObjectId, Scope};
-use super::differences::{Difference, Differences};
-use super::plan::ObjectPlan;
-use super::records::groups::DeletionGroup;
+use crate::backups::Backup;
+use crate::claims::ClaimPlan;
+use crate::contents::{Contents, ObjectId, Scope};
+use crate::differences::{Difference, Differences};
+use crate::plan::ObjectPlan;
+use crate::records::groups::DeletionGroup;
 
 /// The source that the operator has asked for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub struct Request {
 
 /// The place that the objects come from.
 #[derive(Debug)]
-pub(super) enum Source {
+pub(crate) enum Source {
     Records {
         group: DeletionGroup,
         /// The backup that has the objects whose records have no value.
@@ -47,7 +47,7 @@ pub(super) enum Source {
 
 impl Source {
     /// Returns the backup that has the content of the objects which are not in memory.
-    pub(super) const fn backup(&self) -> Option<&Backup> {
+    pub(crate) const fn backup(&self) -> Option<&Backup> {
         match self {
             Self::Records { supplement, .. } => supplement.as_ref(),
             Self::Backup(backup) => Some(backup),
@@ -57,23 +57,23 @@ impl Source {
 
 /// The plan of one command.
 pub struct Undeletion {
-    pub(super) request: Request,
-    pub(super) source: Source,
-    pub(super) contents: Contents,
-    pub(super) plan: ObjectPlan,
+    pub(crate) request: Request,
+    pub(crate) source: Source,
+    pub(crate) contents: Contents,
+    pub(crate) plan: ObjectPlan,
     /// The plans of the missing claims, by name.
-    pub(super) claims: BTreeMap<String, ClaimPlan>,
+    pub(crate) claims: BTreeMap<String, ClaimPlan>,
     /// The app's claims that were not deleted.
-    pub(super) stayed_claims: Vec<ObjectId>,
-    pub(super) differences: Differences,
+    pub(crate) stayed_claims: Vec<ObjectId>,
+    pub(crate) differences: Differences,
     /// The missing objects whose kinds the cluster does not define, and will not.
-    pub(super) undefined: Vec<ObjectId>,
+    pub(crate) undefined: Vec<ObjectId>,
     /// The other deletions in the namespace, the latest first.
-    pub(super) other_deletions: Vec<DeletionGroup>,
+    pub(crate) other_deletions: Vec<DeletionGroup>,
     /// The deletions in other namespaces of custom resources that went with the app's definitions.
-    pub(super) dependent_deletions: Vec<DeletionGroup>,
+    pub(crate) dependent_deletions: Vec<DeletionGroup>,
     /// The reasons why backups could not be read.
-    pub(super) unreadable_backups: Vec<String>,
+    pub(crate) unreadable_backups: Vec<String>,
 }
 
 impl Undeletion {
@@ -83,12 +83,12 @@ impl Undeletion {
     }
 
     /// Returns the existing objects that get their earlier content.
-    pub(super) fn replaced(&self) -> impl Iterator<Item = (&ObjectId, &Difference)> {
+    pub(crate) fn replaced(&self) -> impl Iterator<Item = (&ObjectId, &Difference)> {
         self.differences.iter().filter(|(_, difference)| self.replaces(difference))
     }
 
     /// Returns the existing objects that stay different.
-    pub(super) fn kept_differences(&self) -> impl Iterator<Item = (&ObjectId, &Difference)> {
+    pub(crate) fn kept_differences(&self) -> impl Iterator<Item = (&ObjectId, &Difference)> {
         self.differences.iter().filter(|(_, difference)| !self.replaces(difference))
     }
 
@@ -97,14 +97,14 @@ impl Undeletion {
     }
 
     /// Returns the time at which a claim was deleted, if the records have it.
-    pub(super) fn deletion_time(&self, claim: &str) -> Option<i64> {
+    pub(crate) fn deletion_time(&self, claim: &str) -> Option<i64> {
         let Source::Records { group, .. } = &self.source else { return None };
         let key = registry::key(registry::CLAIMS, group.namespace(), claim);
         group.parts().iter().find(|part| part.claims.contains_key(&key)).map(|part| part.ended_at)
     }
 
     /// Returns whether some deleted objects may have no record at all.
-    pub(super) fn is_incomplete(&self) -> bool {
+    pub(crate) fn is_incomplete(&self) -> bool {
         match &self.source {
             Source::Records { group, .. } => group.parts().iter().any(|part| part.is_incomplete),
             Source::Backup(_) => self.contents.is_terminating,
@@ -112,7 +112,7 @@ impl Undeletion {
     }
 
     /// Returns the command that takes the same source again, whatever is deleted meanwhile.
-    pub(super) fn command(&self) -> String {
+    pub(crate) fn command(&self) -> String {
         let mut command = format!("k3s-server undelete {}", self.request.scope.namespace);
         command += &match &self.source {
             Source::Records { group, .. } => format!(" --deletion {}", group.id()),

@@ -99,7 +99,8 @@ fn check(package: &Path, files: &[PathBuf]) -> Vec<String> {
 /// Each paragraph of a `lib.rs` is a row. A module may name only modules of earlier rows.
 fn rows(library: &str) -> BTreeMap<&str, usize> {
     let rows = library.split("\n\n").enumerate().flat_map(|(row, paragraph)| {
-        let modules = paragraph.lines().filter_map(|line| line.strip_prefix("pub mod "));
+        let lines = paragraph.lines().map(|line| line.trim_prefix("pub "));
+        let modules = lines.filter_map(|line| line.strip_prefix("mod "));
         modules.map(move |module| (ident(module), row))
     });
     rows.collect()

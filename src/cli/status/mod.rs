@@ -46,6 +46,8 @@ use k3s_server_k3s::storage::disks;
 use k3s_server_k3s::worker::{is_worker, link};
 use k3s_server_k3s::{BoardRole, K3sPaths};
 use k3s_server_settings::config::{Config, FIRST_STEPS};
+use k3s_server_undelete::listing;
+use k3s_server_undelete::records::client::DeletionIndex;
 use serde_json::{Value as Json, json};
 
 use self::server::{broken_links, running, server_json};
@@ -55,8 +57,6 @@ use super::call::CommandContext;
 use super::failure::{CommandFailure, Exit};
 use super::member::{self, ClusterMembers};
 use super::options::{OutputFormat, TableOrJson, TargetFlags};
-use crate::undelete::listing;
-use crate::undelete::records::client::DeletionIndex;
 
 const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 const OVERVIEW_TIMEOUT: Duration = Duration::from_secs(10);

@@ -11,13 +11,13 @@ use k3s_server_base::env::host;
 use k3s_server_base::formatting::{one_line, size, unix};
 use k3s_server_base::wrap::hanging;
 use k3s_server_k3s::node_sync::volumes::{self, LocalVolume};
+use k3s_server_undelete::listing;
+use k3s_server_undelete::records::client::DeletionIndex;
 use serde_json::{Value as Json, json};
 
 use super::conditions;
 use crate::cli::member::{self, ClusterMembers};
 use crate::cli::table;
-use crate::undelete::listing;
-use crate::undelete::records::client::DeletionIndex;
 
 /// The most volumes without a copy that are named.
 const NAMED_VOLUMES_MAX: usize = 10;

@@ -7,12 +7,12 @@ use k3s_server_appliance::rollout::RolloutBoard;
 use k3s_server_base::formatting::{one_line, size, span};
 use k3s_server_base::wrap::hanging;
 use k3s_server_k3s::node_sync::volumes::LocalVolume;
+use k3s_server_undelete::listing;
+use k3s_server_undelete::records::client::DeletionIndex;
 
 use super::conditions;
 use super::overview::{CopyCoverage, failing_pods};
 use crate::cli::columns;
-use crate::undelete::listing;
-use crate::undelete::records::client::DeletionIndex;
 
 /// The lines of a terminal of 24 that remain beside the command and the next prompt.
 const SCREEN_LINES: usize = 22;

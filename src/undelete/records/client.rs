@@ -17,7 +17,7 @@ use tonic::{Code, Status};
 
 use super::format::{self, Cursor, Deletion, INDEX_PREFIX, ObjectRecord, REQUEST_KEY};
 use super::groups::DeletionGroup;
-use crate::undelete::error::{Result, UndeleteError};
+use crate::error::{Result, UndeleteError};
 
 /// The time for which a command waits until the latest deletions are recorded.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(45);
@@ -83,7 +83,7 @@ impl Records {
     }
 
     /// Returns the objects of a deletion, each with the key that it had.
-    pub(in crate::undelete) async fn objects(
+    pub(crate) async fn objects(
         &mut self,
         deletion: &Deletion,
     ) -> Result<Vec<(String, ObjectRecord)>> {
@@ -93,7 +93,7 @@ impl Records {
     }
 
     /// Returns one object of a deletion, if that has it.
-    pub(in crate::undelete) async fn object(
+    pub(crate) async fn object(
         &mut self,
         namespace: &str,
         id: i64,
@@ -105,10 +105,7 @@ impl Records {
     }
 
     /// Returns the id of the deletion and the key of each recorded object of a namespace.
-    pub(in crate::undelete) async fn object_keys(
-        &mut self,
-        namespace: &str,
-    ) -> Result<Vec<(i64, String)>> {
+    pub(crate) async fn object_keys(&mut self, namespace: &str) -> Result<Vec<(i64, String)>> {
         let prefix = format::objects_prefix(namespace);
         let range =
             RangeRequest { keys_only: true, limit: PAGE_KEYS_WITHOUT_VALUES, ..range_of(&prefix) };
@@ -122,16 +119,13 @@ impl Records {
         Ok(keys)
     }
 
-    pub(in crate::undelete) async fn get(
-        &mut self,
-        key: impl Into<Bytes>,
-    ) -> Result<Option<KeyValue>> {
+    pub(crate) async fn get(&mut self, key: impl Into<Bytes>) -> Result<Option<KeyValue>> {
         let request = RangeRequest { key: key.into(), ..RangeRequest::default() };
         Ok(self.0.range(request).await.map_err(refused)?.into_inner().kvs.pop())
     }
 
     /// Calls `see` for every key under a prefix.
-    pub(in crate::undelete) async fn each(
+    pub(crate) async fn each(
         &mut self,
         prefix: &str,
         see: &mut (dyn FnMut(KeyValue) + Send),
@@ -156,7 +150,7 @@ impl Records {
     }
 
     /// Stores a value, unless its key exists. Returns whether it was stored.
-    pub(in crate::undelete) async fn create(&mut self, key: &str, value: Vec<u8>) -> Result<bool> {
+    pub(crate) async fn create(&mut self, key: &str, value: Vec<u8>) -> Result<bool> {
         let key = Bytes::from(key.to_owned());
         let compare = vec![objects::absent(key.clone())];
         let success = vec![format::put(key, value)];
@@ -165,10 +159,7 @@ impl Records {
     }
 
     /// Notes that a group is being brought back, so that a repeated command takes the same one.
-    pub(in crate::undelete) async fn mark_undeleted(
-        &mut self,
-        group: &DeletionGroup,
-    ) -> Result<()> {
+    pub(crate) async fn mark_undeleted(&mut self, group: &DeletionGroup) -> Result<()> {
         let request = self.get(REQUEST_KEY).await?;
         let revision = request.map_or(0, |request| request.mod_revision);
 
@@ -189,7 +180,7 @@ impl Records {
     }
 
     /// Sends requests that only delete, which the datastore accepts with a full quota too.
-    pub(in crate::undelete) async fn erase(&mut self, requests: &[RequestOp]) -> Result<()> {
+    pub(crate) async fn erase(&mut self, requests: &[RequestOp]) -> Result<()> {
         for chunk in requests.chunks(REQUESTS_MAX) {
             let transaction = TxnRequest { success: chunk.to_vec(), ..TxnRequest::default() };
             self.0.txn(transaction).await.map_err(refused)?;
@@ -200,16 +191,16 @@ impl Records {
 
 /// The recorded deletions of all namespaces.
 #[derive(Debug, Default)]
-pub struct DeletionIndex(pub(in crate::undelete) Vec<DeletionGroup>);
+pub struct DeletionIndex(pub(crate) Vec<DeletionGroup>);
 
 impl DeletionIndex {
     /// Returns the groups of a namespace, the latest first.
-    pub(in crate::undelete) fn of(&self, namespace: &str) -> Vec<&DeletionGroup> {
+    pub(crate) fn of(&self, namespace: &str) -> Vec<&DeletionGroup> {
         self.0.iter().rev().filter(|group| group.namespace() == namespace).collect()
     }
 
     /// Returns the deletions of all namespaces.
-    pub(in crate::undelete) fn deletions(&self) -> impl Iterator<Item = &Deletion> {
+    pub(crate) fn deletions(&self) -> impl Iterator<Item = &Deletion> {
         self.0.iter().flat_map(DeletionGroup::parts)
     }
 }

@@ -10,7 +10,7 @@ use k3s_server_k3s::objects::view::{DatastoreView, KeySpan, ReadError};
 
 use super::backlog::{Backlog, DeletedKey};
 use super::format::{Cursor, ObjectRecord, REQUEST_KEY};
-use crate::undelete::kinds;
+use crate::kinds;
 
 /// The memory of the objects after which one step reads no further one.
 const STEP_BYTES: usize = 1 << 20;

@@ -13,7 +13,7 @@ use prost::Message as _;
 use super::format::{self, Deletion, ObjectRecord, owner_tag, release_tag};
 use super::groups::PAUSE_MAX;
 use super::history::DeletedObject;
-use crate::undelete::kinds;
+use crate::kinds;
 
 /// The space that all records may take together, unless the quota is small.
 const LIMIT_BYTES: u64 = 32 << 20;

@@ -3,9 +3,9 @@
 use serde_json::{Value as Json, json};
 
 use super::{HOUR, MINUTE, Server, WRITE_LIMIT, registry};
-use crate::undelete::records::format::{self, Deletion};
-use crate::undelete::records::groups::ROUTINE_MIN;
-use crate::undelete::records::steps::Recorder;
+use crate::records::format::{self, Deletion};
+use crate::records::groups::ROUTINE_MIN;
+use crate::records::steps::Recorder;
 
 /// Stores a custom resource, and returns its key.
 fn custom(server: &Server, resource: &str, namespace: &str, name: &str, owners: &Json) -> String {

@@ -30,36 +30,46 @@
 //! - Memory holds the names of the namespace's objects, but only a bounded part of their content.
 //!   That content goes nowhere except to the API server and the datastore.
 
-pub mod backups;
-mod charts;
-mod choice;
-mod claims;
-mod cluster;
-mod contents;
 mod copies;
-mod custom;
-mod deletions;
-mod differences;
-mod edits;
 mod error;
-mod failures;
-pub mod forget;
 mod keys;
 mod kinds;
+mod pausing;
+
+mod claims;
+pub mod records;
+
+mod contents;
+
+pub mod backups;
+mod deletions;
+mod edits;
+mod plan;
+
+mod cluster;
+mod failures;
+
+mod custom;
+mod differences;
+mod pods;
+mod releases;
+
+mod undeletion;
+
+mod charts;
+pub mod preview;
+mod sources;
+
+mod choice;
+pub mod forget;
 pub mod listing;
 mod outcome;
-mod pausing;
-mod plan;
-mod pods;
-pub mod preview;
-pub mod records;
-mod releases;
-mod replace;
-pub mod run;
-pub mod search;
-mod sources;
 mod terminating;
-mod undeletion;
+
+mod replace;
+pub mod search;
+
+pub mod run;
 
 pub use cluster::Cluster;
 pub use contents::Scope;
