@@ -1,27 +1,16 @@
 //! The task that compares a server's files with the cluster's records. On the leader, it also
 //! applies edits that all servers have, finishes token rotations, and starts catch-ups.
 
+mod refusals;
+mod token_notice;
+
 use std::error::Error;
-use std::fs;
 use std::time::Duration;
 
-use super::apply::ApplySession;
-use super::catch_up::CatchUpTask;
-use super::hand_edits::{self, HandEdits};
-use super::preview::{CLUSTER_ADDRESS, ClusterSettings};
-use super::{records, rotation};
-use crate::boards::config_report::{FileReport, RefusedServers, UnappliedSetting};
-use crate::boards::probe::FileQuery;
-use crate::boards::{ReportRegistry, record};
-use crate::rollout::RolloutCoordinator;
-use crate::rollout::leader::sequencing;
-use crate::rollout::record::settings::{SealedChange, SettingsChange};
 use k3s_server_base::env::threads::blocking;
-use k3s_server_base::layout::TOKEN;
 use k3s_server_base::proto::node::ChangeFlagRequest;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::timings::Timings;
-use k3s_server_base::types::unix_seconds;
 use k3s_server_base::{run_dir, task_health};
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::token::rotation::Current;
@@ -32,13 +21,19 @@ use k3s_server_settings::config::Config;
 use k3s_server_settings::critical_flags::{ClusterFlags, Flag};
 use k3s_server_store::apply;
 
+use super::apply::ApplySession;
+use super::catch_up::CatchUpTask;
+use super::hand_edits::{self, HandEdits};
+use super::preview::{CLUSTER_ADDRESS, ClusterSettings};
+use super::{records, rotation};
+use crate::boards::config_report::{FileReport, UnappliedSetting};
+use crate::boards::probe::FileQuery;
+use crate::boards::{ReportRegistry, record};
+use crate::rollout::RolloutCoordinator;
+use crate::rollout::leader::sequencing;
+use crate::rollout::record::settings::{SealedChange, SettingsChange};
+
 const INTERVAL: Duration = Duration::from_secs(5);
-
-/// The time for which a change of the token is reported.
-const TOKEN_NOTICE: Duration = Duration::from_hours(24);
-
-const RETRY_FIX: &str = "the cluster's critical flags have changed since, so run \
-    `systemctl restart k3s-server` on that board, or switch it off and on";
 
 type Fallible<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
@@ -90,38 +85,6 @@ impl ConfigWatcher {
     fn relay_file_query(&self) {
         let query = record::get::<FileQuery>(&self.node).ok().and_then(|record| record.value);
         FileQuery::publish(query.as_ref());
-    }
-
-    fn forget_refusals(&self) {
-        let Some(RefusedServers(mut refused)) = self.boards.own() else { return };
-        let servers = self.boards.all();
-        let view = self.rollouts.view();
-        let now = unix_seconds(self.node.env().clock.wall()).cast_signed();
-
-        refused.retain(|name, refusal| {
-            let is_worker_now =
-                view.board(name).is_some_and(|board| board.is_worker && board.state.is_some());
-            refusal.is_current(&servers, now) && !is_worker_now
-        });
-        self.boards.publish(&RefusedServers(refused));
-    }
-
-    /// Replaces the fix of a refusal that is older than a change of the flags. It may name a value
-    /// that the cluster no longer has.
-    fn correct_refusals(&self, flags: &ClusterFlags) {
-        let Some(RefusedServers(mut refused)) = self.boards.own() else { return };
-        let changes = Flag::ALL.into_iter().filter_map(|flag| flags.recorded(flag));
-        let Some(changed_at) = changes.map(|it| unix_seconds(it.since).cast_signed()).max() else {
-            return;
-        };
-        let now = unix_seconds(self.node.env().clock.wall()).cast_signed();
-
-        for refusal in refused.values_mut() {
-            if refusal.at < changed_at && changed_at <= now {
-                refusal.fix = RETRY_FIX.to_owned();
-            }
-        }
-        self.boards.publish(&RefusedServers(refused));
     }
 
     /// Publishes how the files differ from the records, and returns both.
@@ -177,35 +140,6 @@ impl ConfigWatcher {
             }
         }
         Ok(())
-    }
-
-    /// Returns the time of a recent rotation. A join or a restore also writes the token file, but
-    /// leaves no other token as the latest previous one.
-    fn token_changed(&self) -> Option<i64> {
-        let written_at = fs::metadata(self.config.db_dir.join(TOKEN)).ok()?.modified().ok()?;
-        let age = self.node.env().clock.wall().duration_since(written_at).ok()?;
-        if age >= TOKEN_NOTICE {
-            return None;
-        }
-
-        let previous = k3s_server_cluster::token::former(self.node.env(), &self.config.db_dir);
-        if previous.first()?.equals(&self.password.password()) {
-            return None;
-        }
-        if previous.len() == 1 && self.is_imported_token(written_at) {
-            return None;
-        }
-        Some(unix_seconds(written_at).cast_signed())
-    }
-
-    /// Returns whether the token has replaced a generated one as soon as the cluster existed. After
-    /// an import, the first handover does that with the token that the operator has always had.
-    fn is_imported_token(&self, written_at: std::time::SystemTime) -> bool {
-        const FIRST_HANDOVER_WITHIN: Duration = Duration::from_mins(10);
-
-        let authority_key = fs::metadata(self.config.db_dir.join("tls/ca.key"));
-        let Ok(created_at) = authority_key.and_then(|file| file.modified()) else { return false };
-        self.config.token.is_none() && written_at < created_at + FIRST_HANDOVER_WITHIN
     }
 
     /// Starts a rollout for the critical flags that were edited in every server's file.
