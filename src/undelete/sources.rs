@@ -55,7 +55,7 @@ impl Sources<'_, '_> {
 
     pub(crate) fn read_records(&mut self, group: &DeletionGroup) -> Result<Candidate> {
         let contents = self.with_reader(async |reader| reader.contents(group).await)?;
-        self.compare(Source::Records { group: group.clone(), supplement: None }, contents)
+        self.compare(Source::Records { group: group.clone(), backup_with_values: None }, contents)
     }
 
     /// Reads a backup, and compares it with the cluster.
@@ -75,9 +75,9 @@ impl Sources<'_, '_> {
     pub(crate) fn complete(&mut self, chosen: &mut Candidate) -> Result<()> {
         let Candidate { source, contents, plan } = chosen;
         match source {
-            Source::Records { supplement, .. } => {
+            Source::Records { backup_with_values, .. } => {
                 self.open_with_retired_keys(contents)?;
-                *supplement = self.take_missing_values(contents)?;
+                *backup_with_values = self.take_missing_values(contents)?;
             }
             Source::Backup(_) => self.forget_existing_unreadable(contents)?,
         }

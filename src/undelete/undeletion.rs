@@ -40,7 +40,7 @@ pub(crate) enum Source {
     Records {
         group: DeletionGroup,
         /// The backup that has the objects whose records have no value.
-        supplement: Option<Backup>,
+        backup_with_values: Option<Backup>,
     },
     Backup(Backup),
 }
@@ -49,7 +49,7 @@ impl Source {
     /// Returns the backup that has the content of the objects which are not in memory.
     pub(crate) const fn backup(&self) -> Option<&Backup> {
         match self {
-            Self::Records { supplement, .. } => supplement.as_ref(),
+            Self::Records { backup_with_values, .. } => backup_with_values.as_ref(),
             Self::Backup(backup) => Some(backup),
         }
     }

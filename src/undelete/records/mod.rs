@@ -6,7 +6,7 @@
 //! |---|---|---|
 //! | the keys and their values | `format` | |
 //! | finding deleted objects in the history | `backlog` | `history` |
-//! | which deletion an object belongs to, and how much is kept of it | `ledger` | |
+//! | which deletion an object belongs to, and how much is kept of it | `assignment` | |
 //! | which deletions belong to one app | `groups` | |
 //! | which deletions are erased | `retention` | |
 //! | what a server writes next | `steps`, `write_limit` | [`recorder`] |
@@ -22,12 +22,12 @@
 //! - A record has the bytes that Kubernetes stored, so an encrypted Secret stays encrypted.
 //! - A deletion is erased as a whole, and one that lacks an object says so.
 
+mod assignment;
 mod backlog;
 pub mod client;
 pub(super) mod format;
 pub(super) mod groups;
 mod history;
-mod ledger;
 pub mod recorder;
 mod retention;
 mod steps;

@@ -15,7 +15,7 @@ use k3s_server_base::timings::Timings;
 use k3s_server_k3s::objects::view::ReadError;
 use tonic::Code;
 
-use super::ledger::{self, Now};
+use super::assignment::{self, Now};
 use super::steps::{self, Recorder, ServerState, Step};
 
 pub use super::write_limit::WriteLimit;
@@ -55,7 +55,7 @@ pub async fn run(
     stopped_for: Duration,
 ) {
     let clock = host::env().clock;
-    let recorder = Recorder::new(ledger::limit(quota_bytes), write_limit, clock.now());
+    let recorder = Recorder::new(assignment::limit(quota_bytes), write_limit, clock.now());
     let mut task = RecorderTask {
         client,
         clock,

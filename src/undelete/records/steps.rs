@@ -15,10 +15,10 @@ use k3s_server_k3s::objects::{self, registry};
 use k3s_server_volumes::model::records::{RECORD_PREFIX, VolumeRecord};
 use k3s_server_volumes::rules::new_volumes;
 
+use super::assignment::{self, Assignment, Lookup, Now, SUMMARY_BYTES};
 use super::backlog::Backlog;
 use super::format::{self, Cursor, Deletion, INDEX_PREFIX};
 use super::history::{self, Batch, DeletedObject};
-use super::ledger::{self, Ledger, Lookup, Now, SUMMARY_BYTES};
 use super::retention;
 use super::write_limit::WriteLimit;
 
@@ -226,16 +226,16 @@ impl Recorder {
         objects: &[DeletedObject],
         now: Now,
     ) -> Result<(), ReadError> {
-        let mut ledger = Ledger::new(index.deletions.clone(), self.limit);
+        let mut assignment = Assignment::new(index.deletions.clone(), self.limit);
         for object in objects {
-            ledger.add(object, now, view)?;
+            assignment.add(object, now, view)?;
         }
         if self.has_gap {
-            ledger.mark_incomplete();
+            assignment.mark_incomplete();
         }
 
-        index.require_unchanged(transaction, ledger.changed());
-        transaction.success.extend(ledger.into_requests(view)?);
+        index.require_unchanged(transaction, assignment.changed());
+        transaction.success.extend(assignment.into_requests(view)?);
         Ok(())
     }
 
@@ -364,7 +364,7 @@ impl Index {
             // A summary that this release cannot parse is neither continued nor erased.
             if let Ok(mut deletion) = serde_json::from_slice(&stored.value) {
                 // Release 0.12.0 has stored lists of any length.
-                ledger::limit_lists(&mut deletion);
+                assignment::limit_lists(&mut deletion);
                 index.deletions.push(deletion);
             }
             index.revisions.insert(stored.key, stored.mod_revision);

@@ -24,9 +24,9 @@ use prost::Message as _;
 use serde_json::{Value as Json, json};
 use tempfile::TempDir;
 
+use super::assignment::{self, Now};
 use super::format::{self, Deletion, INDEX_PREFIX, ObjectRecord};
 use super::groups::DeletionGroup;
-use super::ledger::{self, Now};
 use super::steps::{Recorder, ServerState, Step};
 use super::write_limit::WriteLimit;
 
@@ -61,7 +61,7 @@ impl Server {
         let now = Now { seconds: 1_800_000_000, is_synchronized: true };
         Self {
             store: store.unwrap(),
-            recorder: Recorder::new(ledger::limit(None), WRITE_LIMIT, instant),
+            recorder: Recorder::new(assignment::limit(None), WRITE_LIMIT, instant),
             state: ServerState { instant, now, is_leader: true, is_full: false, has_alarm: false },
             watched: 0,
             _dir: dir,
@@ -496,7 +496,7 @@ fn churn_stays_within_the_limit_and_displaces_no_app_with_data() {
         server.pass(pause);
     }
 
-    let limit = ledger::limit(None);
+    let limit = assignment::limit(None);
     assert!((limit / 4 * 3..=limit).contains(&peak_bytes), "{peak_bytes}");
     assert!(server.stored_bytes() < limit / 16, "{}", server.stored_bytes());
     let records = server.records(&server.groups()[0]);

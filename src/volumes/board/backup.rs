@@ -6,10 +6,10 @@ use std::path::Path;
 
 use k3s_server_base::formatting::size;
 
+use super::ancestry::{self, Ancestry};
 use super::client::JobLink;
 use super::copy::{self, Copied, VolumeCopy};
 use super::directories::Measurement;
-use super::lineage::{self, Lineage};
 use super::restic::SandboxAccess;
 use super::{directories, needed_space, survey};
 use crate::board::{instant, memory};
@@ -54,7 +54,7 @@ pub(super) fn omitted(job: &VolumeJob, task: &BackupTask) -> Option<JobResult> {
 
 fn is_unchanged(job: &VolumeJob) -> bool {
     directories::check(job).is_ok()
-        && Lineage::read(job, &job.path).fingerprint
+        && Ancestry::read(job, &job.path).fingerprint
             == Some(directories::measure(&job.path).fingerprint)
 }
 
@@ -193,20 +193,20 @@ fn result(copy: &VolumeCopy<'_>, outcome: Result<String>) -> JobResult {
 fn plan(copy: &mut VolumeCopy<'_>) -> Result<Planned> {
     let job = copy.link.job;
     let force = copy.task.force;
-    let lineage = Lineage::read(job, &job.path);
-    check_directory(&job.path, &lineage)?;
+    let ancestry = Ancestry::read(job, &job.path);
+    check_directory(&job.path, &ancestry)?;
 
     let stored = generations::complete(&copy.snapshots);
     let copied_at = stored.last().map_or(i64::MIN, |newest| newest.generation.time);
     let listed = stored.into_iter().map(|it| it.generation);
     let known: Vec<_> = job.known.iter().cloned().chain(listed).collect();
-    let past = Some(history::before_backup(job, &lineage.ancestors, &known, force)?);
+    let past = Some(history::before_backup(job, &ancestry.ancestors, &known, force)?);
     let newest = known.iter().max_by_key(|generation| generation.number);
 
     let Measurement { fingerprint, changed_bytes, .. } =
         directories::measure_since(&job.path, copied_at);
     // A directory that is as it was restored may be empty, because the operator chose that.
-    let is_unchanged = lineage.fingerprint.as_ref() == Some(&fingerprint);
+    let is_unchanged = ancestry.fingerprint.as_ref() == Some(&fingerprint);
     copy.had_data = newest.is_some_and(|newest| newest.bytes > 0) && !force && !is_unchanged;
 
     let number = newest.map_or(1, |newest| newest.number + 1);
@@ -222,16 +222,16 @@ fn plan(copy: &mut VolumeCopy<'_>) -> Result<Planned> {
 }
 
 /// Fails unless a volume's directory is complete, and on a supported file system.
-fn check_directory(path: &Path, lineage: &Lineage) -> Result<()> {
+fn check_directory(path: &Path, ancestry: &Ancestry) -> Result<()> {
     let is_absent = fs::symlink_metadata(path).is_err_and(|it| it.kind() == ErrorKind::NotFound);
-    if is_absent || lineage.exchange.is_some() {
+    if is_absent || ancestry.exchange.is_some() {
         let state = if is_absent { "missing" } else { "only partly restored" };
         return Err(VolumeFailureKind::Missing.because(format!("{} is {state}", path.display())));
     }
     instant::check_file_system(path)
 }
 
-/// Returns the tags of a generation. The lineage is written first, so that the directory descends
+/// Returns the tags of a generation. The ancestry is written first, so that the directory descends
 /// from the generation whenever the power fails.
 fn describe(link: &JobLink<'_>, planned: &mut Planned, copied: &Copied) -> Result<Vec<String>> {
     let job = link.job;
@@ -240,9 +240,9 @@ fn describe(link: &JobLink<'_>, planned: &mut Planned, copied: &Copied) -> Resul
     generation.bytes = copied.bytes;
     generation.is_unverified = copied.is_unverified;
     let past = generation.past.iter().flatten().chain([&generation.id]).cloned().collect();
-    let restored_by = Lineage::read(job, &job.path).restored_by;
-    let lineage = Lineage { restored_by, ..Lineage::new(job, past, String::new()) };
-    lineage::write(job, vec![(&job.path, lineage)])?;
+    let restored_by = Ancestry::read(job, &job.path).restored_by;
+    let ancestry = Ancestry { restored_by, ..Ancestry::new(job, past, String::new()) };
+    ancestry::write(job, vec![(&job.path, ancestry)])?;
     let generation = generation.clone();
     let unverified = copied.unverified_ctimes;
     let mut tags = StoredGeneration { generation, changes: String::new(), unverified }.tags();
@@ -276,9 +276,9 @@ fn finish(copy: &mut VolumeCopy<'_>, planned: Planned, outcome: Result<()>) -> R
         let message = format!("its files did not hold still, so only the unverified {stored}");
         return Err(VolumeFailureKind::Inconsistent.because(message));
     }
-    let lineage =
-        Lineage { fingerprint: Some(planned.fingerprint), ..Lineage::read(job, &job.path) };
-    lineage::write(job, vec![(&job.path, lineage)])?;
+    let ancestry =
+        Ancestry { fingerprint: Some(planned.fingerprint), ..Ancestry::read(job, &job.path) };
+    ancestry::write(job, vec![(&job.path, ancestry)])?;
 
     match cleaned {
         Ok(()) => Ok(stored),

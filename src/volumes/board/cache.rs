@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-use super::lineage;
+use super::ancestry;
 use crate::board::instant::{self, FreeSpace};
 use crate::model::failure::{Context as _, Result};
 use crate::model::protocol::{SessionRequest, VolumeJob};
@@ -39,7 +39,7 @@ impl MetadataCache {
     /// Returns the directory for this mount. restic does not sync its cache, so the one from before
     /// a power cut is removed.
     fn directory(job: &VolumeJob) -> Option<PathBuf> {
-        let top = lineage::state_directory(job).join("cache");
+        let top = ancestry::state_directory(job).join("cache");
         let of_mount = top.join(instant::mount_identity(job.path.parent()?).ok()?);
         let own = of_mount.join(&job.volume);
         let has_space =

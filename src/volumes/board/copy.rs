@@ -6,9 +6,9 @@ use std::time::Duration;
 use k3s_server_base::formatting::size;
 use serde::Deserialize;
 
+use super::ancestry;
 use super::client::JobLink;
 use super::fetch::RESERVE_PERCENT;
-use super::lineage;
 use super::restic::{Restic, SandboxAccess};
 use crate::board::instant::{
     self, BaseReuse, Capture, Excludes, FreeSpace, Pods, StagedChanges, TreeScan,
@@ -188,7 +188,7 @@ impl<'a> VolumeCopy<'a> {
         task: &'a BackupTask,
         request: &SessionRequest,
     ) -> Result<Self> {
-        instant::remove_abandoned_stages(&lineage::state_directory(link.job))?;
+        instant::remove_abandoned_stages(&ancestry::state_directory(link.job))?;
         let restic = Restic::open(link, request)?;
         let mut snapshots = Vec::new();
         if restic.facts().is_initialized {
@@ -200,7 +200,7 @@ impl<'a> VolumeCopy<'a> {
     }
 
     fn stage_directory(&self) -> PathBuf {
-        instant::stage_directory(&lineage::state_directory(self.link.job), &self.link.job.volume)
+        instant::stage_directory(&ancestry::state_directory(self.link.job), &self.link.job.volume)
     }
 
     fn refuse_empty(&self, bytes: u64) -> Result<()> {

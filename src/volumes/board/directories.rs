@@ -13,7 +13,7 @@ use k3s_server_base::limits::nearly_full_below;
 use k3s_server_k3s::storage::disks;
 use sha2::{Digest as _, Sha256};
 
-use super::lineage::{self, Lineage, OWN_PREFIX};
+use super::ancestry::{self, Ancestry, OWN_PREFIX};
 use super::{encryption, location};
 use crate::board::instant::FreeSpace;
 use crate::model::failure::{Result, VolumeFailure};
@@ -118,8 +118,8 @@ pub(super) fn check(job: &VolumeJob) -> Result<()> {
 }
 
 /// Returns the state of what is at a path.
-pub(super) fn state_of(path: &Path, lineage: &Lineage) -> DirectoryState {
-    if lineage.exchange.is_some() {
+pub(super) fn state_of(path: &Path, ancestry: &Ancestry) -> DirectoryState {
+    if ancestry.exchange.is_some() {
         return DirectoryState::Missing;
     }
     match has_data(path).map_err(|error| error.kind()) {
@@ -141,17 +141,17 @@ pub(super) enum Inspection {
 
 /// Describes the directory at a path.
 pub(super) fn describe(job: &VolumeJob, path: &Path, inspection: Inspection) -> VolumeDirectory {
-    let lineage = Lineage::read(job, path);
-    let identity = lineage::identity(path);
-    let state = state_of(path, &lineage);
+    let ancestry = Ancestry::read(job, path);
+    let identity = ancestry::identity(path);
+    let state = state_of(path, &ancestry);
     let has_files = state == DirectoryState::Present;
     let measured =
         if inspection == Inspection::Files && has_files { Some(measure(path)) } else { None };
 
     // The last ancestor is the directory's last backup or restore.
-    let tip = lineage.ancestors.last();
+    let tip = ancestry.ancestors.last();
     let copied_at = job.known.iter().find(|it| Some(&it.id) == tip).map(|it| it.time);
-    let is_unchanged = measured.as_ref().is_some_and(|measured| match &lineage.fingerprint {
+    let is_unchanged = measured.as_ref().is_some_and(|measured| match &ancestry.fingerprint {
         Some(fingerprint) => *fingerprint == measured.fingerprint,
         None => tip.is_some() && copied_at.is_none_or(|time| measured.changed_at < time),
     });
@@ -170,14 +170,14 @@ pub(super) fn describe(job: &VolumeJob, path: &Path, inspection: Inspection) -> 
         changes,
         state,
         identity,
-        changed_at: changed_at.max(lineage.time),
+        changed_at: changed_at.max(ancestry.time),
         born_at: fs::metadata(path).and_then(|it| it.created()).ok().map(unix),
-        synced_at: tip.map(|_| lineage.time),
-        restored_from: lineage.restored_from,
+        synced_at: tip.map(|_| ancestry.time),
+        restored_from: ancestry.restored_from,
         inherited_at: if tip.is_none() { inherited_at } else { None },
         bytes: measured.map(|measured| measured.bytes),
-        is_rejected: lineage.is_rejected && path != job.path,
-        past: lineage.ancestors,
+        is_rejected: ancestry.is_rejected && path != job.path,
+        past: ancestry.ancestors,
         is_encrypted: encryption::is_encrypted(path),
         is_short_of_space: path == job.path && is_short_of_space(path),
     }
@@ -196,7 +196,7 @@ pub(super) fn find(job: &VolumeJob, inspection: Inspection) -> Vec<VolumeDirecto
     }
 
     let mut directories = Vec::new();
-    for path in [job.path.clone()].into_iter().chain(lineage::renamed(job)).take(DIRECTORIES_MAX) {
+    for path in [job.path.clone()].into_iter().chain(ancestry::renamed(job)).take(DIRECTORIES_MAX) {
         let mut directory = match inspection {
             Inspection::Files => describe(job, &path, inspection),
             Inspection::Records => describe_cheaply(job, &path),
@@ -269,7 +269,7 @@ mod tests {
             ("absent", DirectoryState::Missing),
             ("unreadable", DirectoryState::Present),
         ] {
-            assert_eq!(state_of(&top.path().join(name), &Lineage::default()), expected);
+            assert_eq!(state_of(&top.path().join(name), &Ancestry::default()), expected);
         }
     }
 }

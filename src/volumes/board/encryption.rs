@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags};
 
-use super::lineage;
+use super::ancestry;
 use crate::board::instant;
 use crate::model::failure::{Result, VolumeFailureKind};
 use crate::model::protocol::{BackupTask, VolumeJob};
@@ -62,7 +62,7 @@ pub(super) fn check(job: &VolumeJob, task: &BackupTask) -> Result<()> {
     if task.target.is_card() {
         return Err(VolumeFailureKind::Encrypted.because("it is on an encrypted device"));
     }
-    let staging = lineage::state_directory(job);
+    let staging = ancestry::state_directory(job);
     if !is_encrypted(&staging) {
         return Err(VolumeFailureKind::Encrypted.because(format!(
             "it is on an encrypted device, and a backup would keep its busy files in {}, which is not",

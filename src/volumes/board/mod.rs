@@ -2,11 +2,12 @@
 //!
 //! `backup`, `restore`, `free_space` and `survey` implement the jobs. Before a backup, `encryption`
 //! and `needed_space` check its target. `restic` runs restic in a sandbox, with a
-//! `cache`. `lineage` stores the history of each directory, `directories` describes them, `replace`
+//! `cache`. `ancestry` stores the history of each directory, `directories` describes them, `replace`
 //! renames them, `omissions` tells what a restore may leave out, and `client` calls the stores.
 //!
 //! `files` reads single paths for the operator, with `open_generation` and `destination`.
 
+mod ancestry;
 mod backup;
 mod cache;
 mod client;
@@ -18,7 +19,6 @@ mod fetch;
 mod files;
 mod free_space;
 pub mod instant;
-mod lineage;
 mod location;
 pub mod memory;
 mod needed_space;

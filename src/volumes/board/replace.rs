@@ -1,7 +1,7 @@
 //! Replaces the content of a volume's path, and keeps the previous content under another name.
 //!
 //! An ordinary directory is replaced by renames, so no pod can start on a part of the data. A mount
-//! point cannot be renamed, so its entries are moved one by one. Its lineage records that exchange
+//! point cannot be renamed, so its entries are moved one by one. Its ancestry records that exchange
 //! first. Until the exchange has ended the volume counts as missing, and the next restore ends it.
 
 use std::fs::{self, DirBuilder, File, FileTimes};
@@ -11,9 +11,9 @@ use std::path::{Path, PathBuf};
 use k3s_server_base::hardware;
 use rustix::fs::{CWD, RenameFlags};
 
+use super::ancestry::{self, Ancestry, Exchange, OWN_PREFIX};
 use super::directories;
 use super::fetch::sync;
-use super::lineage::{self, Exchange, Lineage, OWN_PREFIX};
 use super::location::is_mount_point;
 use crate::board::instant;
 use crate::model::failure::{Context as _, Result};
@@ -26,7 +26,7 @@ pub(super) fn staging(job: &VolumeJob) -> PathBuf {
     if is_mount_point(job) {
         job.path.join(format!("{OWN_PREFIX}.restoring"))
     } else {
-        lineage::state_directory(job).join(format!("{}.restoring", job.volume))
+        ancestry::state_directory(job).join(format!("{}.restoring", job.volume))
     }
 }
 
@@ -39,7 +39,7 @@ pub(super) fn kept_path(job: &VolumeJob) -> Option<PathBuf> {
     let name = job.path.file_name()?.display();
     let is_inside = is_mount_point(job);
     let path_at = |second| {
-        let time = lineage::time_in_name(second);
+        let time = ancestry::time_in_name(second);
         if is_inside {
             job.path.join(format!("{OWN_PREFIX}{REPLACED}{time}"))
         } else {
@@ -52,7 +52,7 @@ pub(super) fn kept_path(job: &VolumeJob) -> Option<PathBuf> {
 /// The content that takes the place of a volume's.
 pub(super) struct Replacement<'a> {
     pub(super) directory: &'a Path,
-    pub(super) lineage: Lineage,
+    pub(super) ancestry: Ancestry,
 }
 
 /// Moves the present content to `kept`, and puts the replacement in its place. Without a
@@ -62,10 +62,10 @@ pub(super) fn run(
     kept: Option<&Path>,
     replacement: Option<Replacement<'_>>,
 ) -> Result<()> {
-    let previous = Lineage {
+    let previous = Ancestry {
         is_rejected: replacement.is_some(),
         restored_by: None,
-        ..Lineage::read(job, &job.path)
+        ..Ancestry::read(job, &job.path)
     };
 
     match kept {
@@ -81,18 +81,18 @@ pub(super) fn run(
 fn rename_directories(
     job: &VolumeJob,
     kept: Option<&Path>,
-    previous: Lineage,
+    previous: Ancestry,
     replacement: Option<Replacement<'_>>,
 ) -> Result<()> {
-    // A lineage belongs to an inode, so both are right whichever rename a power cut prevents.
-    let mut lineages = Vec::new();
+    // An ancestry belongs to an inode, so both are right whichever rename a power cut prevents.
+    let mut ancestries = Vec::new();
     if let Some(replacement) = &replacement {
-        lineages.push((replacement.directory, replacement.lineage.clone()));
+        ancestries.push((replacement.directory, replacement.ancestry.clone()));
     }
     if kept.is_some() {
-        lineages.push((job.path.as_path(), previous));
+        ancestries.push((job.path.as_path(), previous));
     }
-    lineage::write(job, lineages)?;
+    ancestry::write(job, ancestries)?;
 
     // A power cut between the renames leaves the volume missing, and its data at `kept`.
     if let Some(kept) = kept {
@@ -101,14 +101,14 @@ fn rename_directories(
     if let Some(replacement) = replacement {
         rename(replacement.directory, &job.path)?;
     }
-    sync(&lineage::state_directory(job))
+    sync(&ancestry::state_directory(job))
 }
 
 /// Records that the entries of a mount point are to be exchanged. It moves none of them.
 fn begin_exchange(
     job: &VolumeJob,
     kept: &Path,
-    previous: Lineage,
+    previous: Ancestry,
     replacement: Option<Replacement<'_>>,
 ) -> Result<()> {
     // A power cut here leaves the volume as it was, with one more empty directory.
@@ -121,24 +121,24 @@ fn begin_exchange(
         kept: kept.to_owned(),
         source: replacement.as_ref().map(|it| it.directory.to_owned()),
         is_cleared: false,
-        result: replacement.map(|it| it.lineage).unwrap_or_default(),
+        result: replacement.map(|it| it.ancestry).unwrap_or_default(),
     };
-    let begun = Lineage { exchange: Some(Box::new(exchange)), ..Lineage::default() };
-    lineage::write(job, vec![(&job.path, begun), (kept, previous)])
+    let begun = Ancestry { exchange: Some(Box::new(exchange)), ..Ancestry::default() };
+    ancestry::write(job, vec![(&job.path, begun), (kept, previous)])
 }
 
 /// Ends the exchange of a mount point's entries, if one has begun. It can be repeated after a power
 /// cut at any step.
 pub(super) fn end_exchange(job: &VolumeJob) -> Result<()> {
-    let mut lineage = Lineage::read(job, &job.path);
-    let Some(mut exchange) = lineage.exchange.clone() else { return Ok(()) };
+    let mut ancestry = Ancestry::read(job, &job.path);
+    let Some(mut exchange) = ancestry.exchange.clone() else { return Ok(()) };
 
     // The record keeps a repetition from taking the new entries for previous ones.
     if !exchange.is_cleared {
         move_entries(&job.path, &exchange.kept, &exchange.kept)?;
         exchange.is_cleared = true;
-        lineage.exchange = Some(exchange.clone());
-        lineage::write(job, vec![(&job.path, lineage)])?;
+        ancestry.exchange = Some(exchange.clone());
+        ancestry::write(job, vec![(&job.path, ancestry)])?;
     }
 
     // A source that is gone was moved in completely before a power cut.
@@ -147,7 +147,7 @@ pub(super) fn end_exchange(job: &VolumeJob) -> Result<()> {
     {
         move_into_volume(job, source, &exchange.kept)?;
     }
-    lineage::write(job, vec![(&job.path, exchange.result)])
+    ancestry::write(job, vec![(&job.path, exchange.result)])
 }
 
 /// Gives a mount point the entries, the owner, the mode and the time of `source`.
@@ -170,7 +170,7 @@ pub(super) fn delete(job: &VolumeJob, directory: &ForgottenDirectory<'_>) -> Res
     let path = directory.path();
     let action = format!("remove {}", path.display());
     let resolved = path.canonicalize().cannot(&action)?;
-    if Lineage::read(job, &job.path).exchange.is_some() {
+    if Ancestry::read(job, &job.path).exchange.is_some() {
         return Err("an interrupted restore may need it").cannot(action);
     } else if hardware::host_mounts().iter().any(|mount| mount.point.starts_with(&resolved)) {
         return Err("a file system is mounted in it").cannot(action);

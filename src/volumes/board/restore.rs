@@ -11,10 +11,10 @@ use std::path::{Path, PathBuf};
 
 use k3s_server_base::formatting::to_the_minute;
 
+use super::ancestry::{self, Ancestry};
 use super::client::JobLink;
 use super::directories::Inspection;
 use super::fetch::{copy_directory, fetch, sync};
-use super::lineage::{self, Lineage};
 use super::restic::Restic;
 use super::{directories, location, replace};
 use crate::board::instant::{self, remove_tree};
@@ -29,7 +29,7 @@ enum Prepared {
     /// The volume has its data, and this is the summary.
     Done(String),
     /// This directory has to take the volume's place, with this history.
-    Ready { source: PathBuf, lineage: Box<Lineage>, summary: String },
+    Ready { source: PathBuf, ancestry: Box<Ancestry>, summary: String },
 }
 
 /// Runs the restores of a job. The results end with the first failure.
@@ -78,7 +78,7 @@ fn restore_together(restores: &[(JobLink<'_>, &RestoreOrder)]) -> Vec<JobResult>
 
 fn remove_staging(job: &VolumeJob) {
     // An exchange that has begun needs the rest of the restored entries.
-    if directories::check(job).is_err() || Lineage::read(job, &job.path).exchange.is_some() {
+    if directories::check(job).is_err() || Ancestry::read(job, &job.path).exchange.is_some() {
         return;
     }
     if let Err(failure) = remove_tree(&replace::staging(job)) {
@@ -89,7 +89,7 @@ fn remove_staging(job: &VolumeJob) {
 fn prepare(link: &JobLink<'_>, order: &RestoreOrder) -> Result<Prepared> {
     let job = link.job;
     directories::check(job)?;
-    if let Some(exchange) = Lineage::read(job, &job.path).exchange {
+    if let Some(exchange) = Ancestry::read(job, &job.path).exchange {
         check_unused(link, "ending an interrupted restore")?;
         replace::end_exchange(job)?;
         remove_tree(&replace::staging(job))?;
@@ -102,7 +102,7 @@ fn prepare(link: &JobLink<'_>, order: &RestoreOrder) -> Result<Prepared> {
     }
 
     // The result of this request may have been lost, and the app may have written since.
-    if let Some((request, summary)) = Lineage::read(job, &job.path).restored_by
+    if let Some((request, summary)) = Ancestry::read(job, &job.path).restored_by
         && Some(request) == job.request
     {
         sync(&job.path)?;
@@ -121,7 +121,7 @@ fn use_directory(link: &JobLink<'_>, order: &RestoreOrder, path: &Path) -> Resul
     location::check(path)?;
     let is_own = order.source == job.volume;
     let is_unrelated =
-        is_own && path != job.path && !lineage::renamed(job).iter().any(|renamed| renamed == path);
+        is_own && path != job.path && !ancestry::renamed(job).iter().any(|renamed| renamed == path);
     if !path.is_dir() || is_unrelated {
         let message = format!("{} is no longer there", path.display());
         return Err(VolumeFailureKind::Outdated.because(message));
@@ -129,16 +129,16 @@ fn use_directory(link: &JobLink<'_>, order: &RestoreOrder, path: &Path) -> Resul
 
     let source_volume =
         VolumeJob { volume: order.source.clone(), path: path.to_owned(), ..VolumeJob::default() };
-    let found = Lineage::read(if is_own { job } else { &source_volume }, path);
+    let found = Ancestry::read(if is_own { job } else { &source_volume }, path);
     // The directory still has changes that no generation has, so it gets no fingerprint.
     let past = history::after_restore(job, order, &found.ancestors, &job.known);
-    let lineage = Lineage::new(job, past, String::new()).into();
+    let ancestry = Ancestry::new(job, past, String::new()).into();
     if path == job.path {
         let summary = format!("kept the directory on {} as it is", order.node);
-        return Ok(Prepared::Ready { source: path.to_owned(), lineage, summary });
+        return Ok(Prepared::Ready { source: path.to_owned(), ancestry, summary });
     }
 
-    lineage::create_state_directory(job)?;
+    ancestry::create_state_directory(job)?;
     let staging = replace::staging(job);
     let can_be_renamed =
         parent_device(path) == parent_device(&staging) && !location::is_mount_point(&source_volume);
@@ -152,7 +152,7 @@ fn use_directory(link: &JobLink<'_>, order: &RestoreOrder, path: &Path) -> Resul
         }
         source = staging.join(VOLUME);
     }
-    Ok(Prepared::Ready { source, lineage, summary })
+    Ok(Prepared::Ready { source, ancestry, summary })
 }
 
 fn parent_device(path: &Path) -> Option<u64> {
@@ -175,16 +175,16 @@ fn use_generation(link: &JobLink<'_>, order: &RestoreOrder) -> Result<Prepared> 
     let generation = &chosen.generation;
     let summary = restore_summary(job, generation);
 
-    lineage::create_state_directory(job)?;
+    ancestry::create_state_directory(job)?;
     let staging = replace::staging(job);
     fetch(link, &restic, chosen, &staging)?;
     let source = staging.join(VOLUME);
 
     let origin = generation.past.as_deref().unwrap_or_default();
     let past = history::after_restore(job, order, origin, &[&all[..], &job.known].concat());
-    let lineage = Lineage::new(job, past, directories::measure(&source).fingerprint);
-    let lineage = Lineage { restored_from: Some(generation.id.clone()), ..lineage }.into();
-    Ok(Prepared::Ready { source, lineage, summary })
+    let ancestry = Ancestry::new(job, past, directories::measure(&source).fingerprint);
+    let ancestry = Ancestry { restored_from: Some(generation.id.clone()), ..ancestry }.into();
+    Ok(Prepared::Ready { source, ancestry, summary })
 }
 
 /// Describes the restore of a generation. It must be called before the storage path is created.
@@ -231,9 +231,9 @@ fn check_premises(link: &JobLink<'_>, order: &RestoreOrder, prepared: &Prepared)
 
 /// Puts the prepared directory in the place of the volume's, and returns the summary.
 fn install(job: &VolumeJob, prepared: Prepared) -> Result<String> {
-    let (source, mut lineage, mut summary) = match prepared {
+    let (source, mut ancestry, mut summary) = match prepared {
         Prepared::Done(summary) => return Ok(summary),
-        Prepared::Ready { source, lineage, summary } => (source, *lineage, summary),
+        Prepared::Ready { source, ancestry, summary } => (source, *ancestry, summary),
     };
 
     let kept = if source == job.path { None } else { replace::kept_path(job) };
@@ -241,11 +241,11 @@ fn install(job: &VolumeJob, prepared: Prepared) -> Result<String> {
         summary += &format!("; the previous data is in {}", kept.display());
     }
 
-    lineage.restored_by = job.request.map(|request| (request, summary.clone()));
+    ancestry.restored_by = job.request.map(|request| (request, summary.clone()));
     if source == job.path {
-        lineage::write(job, vec![(&source, lineage)])?
+        ancestry::write(job, vec![(&source, ancestry)])?
     } else {
-        let replacement = replace::Replacement { directory: &source, lineage };
+        let replacement = replace::Replacement { directory: &source, ancestry };
         replace::run(job, kept.as_deref(), Some(replacement))?
     }
     Ok(summary)

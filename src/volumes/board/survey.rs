@@ -10,7 +10,7 @@ use k3s_server_base::events::EventId;
 use super::client::{JobLink, StoreClient};
 use super::directories::Inspection;
 use super::restic::Restic;
-use super::{directories, lineage, location, replace};
+use super::{ancestry, directories, location, replace};
 use crate::model::failure::{Result, VolumeFailureKind};
 use crate::model::generations::{self, ResticSnapshot};
 use crate::model::history;
@@ -38,7 +38,7 @@ pub(super) fn run(client: &StoreClient, scratch: &Path) -> Result<()> {
     else {
         return Ok(());
     };
-    let found = storage_paths.iter().flat_map(|path| lineage::volumes_in(path));
+    let found = storage_paths.iter().flat_map(|path| ancestry::volumes_in(path));
     volumes.extend(
         found.filter(|(name, _)| !known_volumes.contains(name)).map(|(_, job)| (job, true)),
     );

@@ -22,7 +22,7 @@ use crate::rules::{apps, jobs, old_copies, retention, schedule, survey};
 /// The point at which a job loses its power.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PowerCut {
-    /// A backup has written its lineage, and a restore nothing.
+    /// A backup has written its ancestry, and a restore nothing.
     Early,
     /// The first volume of the job is complete, and no result is reported.
     Late,
@@ -104,12 +104,12 @@ impl World {
         path: &Path,
         directory: &Directory,
     ) -> VolumeDirectory {
-        let Directory { writes, copied, lineage, .. } = directory;
+        let Directory { writes, copied, ancestry, .. } = directory;
         let state = if writes.is_empty() { DirectoryState::Empty } else { DirectoryState::Present };
 
         let mut changes = None;
         if copied.as_ref() != Some(writes) {
-            changes = Some(format!("{}+{}", lineage.id(), writes.last().unwrap_or(&0)));
+            changes = Some(format!("{}+{}", ancestry.id(), writes.last().unwrap_or(&0)));
         }
 
         VolumeDirectory {
@@ -118,7 +118,7 @@ impl World {
             state,
             changes,
             bytes: Some(self.bytes(writes)),
-            ..lineage.clone()
+            ..ancestry.clone()
         }
     }
 
@@ -273,17 +273,17 @@ impl World {
         let id = format!("{:08x}", self.unique());
         let live = self.cards[board].directories.get_mut(&job.path);
         let live = live.ok_or_else(|| VolumeFailureKind::Missing.because("missing"))?;
-        let past = history::before_backup(job, &live.lineage.past, &known, force)?;
+        let past = history::before_backup(job, &live.ancestry.past, &known, force)?;
         if self.full.as_ref() == Some(&task.target) {
             self.clean_up(job, task)?;
             return Err(VolumeFailureKind::Full.because("full"));
         }
 
-        // The agent writes the lineage before the repository has the generation.
-        live.lineage.past = [&past[..], std::slice::from_ref(&id)].concat();
-        live.lineage.changed_at = job.time;
-        live.lineage.synced_at = Some(job.time);
-        live.lineage.restored_from = None;
+        // The agent writes the ancestry before the repository has the generation.
+        live.ancestry.past = [&past[..], std::slice::from_ref(&id)].concat();
+        live.ancestry.changed_at = job.time;
+        live.ancestry.synced_at = Some(job.time);
+        live.ancestry.restored_from = None;
         let is_exact_copy = cut.is_none() && !self.are_apps_busy;
         live.copied = if is_exact_copy { Some(live.writes.clone()) } else { None };
 
@@ -362,8 +362,8 @@ impl World {
         let origin = if let Some(path) = &order.basis.directory {
             let found = self.cards[board].directories.remove(path).ok_or_else(gone)?;
             new.writes = found.writes;
-            new.lineage.identity = found.lineage.identity;
-            found.lineage.past
+            new.ancestry.identity = found.ancestry.identity;
+            found.ancestry.past
         } else {
             let all = self.generations(&order.target, &order.source)?;
             let chosen = history::ordered(order, &all).ok_or_else(gone)?.clone();
@@ -371,18 +371,18 @@ impl World {
                 self.target(&order.target)?[&order.source].iter().find(|it| it.0 == chosen);
             new.writes = stored.unwrap().1.clone();
             new.copied = Some(new.writes.clone());
-            new.lineage.identity = self.unique().to_string();
-            new.lineage.restored_from = Some(chosen.id);
+            new.ancestry.identity = self.unique().to_string();
+            new.ancestry.restored_from = Some(chosen.id);
             known.extend(all);
             chosen.past.unwrap()
         };
 
-        new.lineage.past = history::after_restore(job, order, &origin, &known);
-        new.lineage.changed_at = job.time;
-        new.lineage.synced_at = Some(job.time);
+        new.ancestry.past = history::after_restore(job, order, &origin, &known);
+        new.ancestry.changed_at = job.time;
+        new.ancestry.synced_at = Some(job.time);
 
         if let Some(previous) = self.rename_live_directory(board, job) {
-            previous.lineage.is_rejected = true;
+            previous.ancestry.is_rejected = true;
         }
         self.cards[board].directories.insert(job.path.clone(), new);
         Ok(())

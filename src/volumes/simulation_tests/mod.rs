@@ -188,9 +188,9 @@ impl Owner {
             if let Some(line) = first_command(&first.remedy) {
                 // A hand-made directory may outgrow its copy meanwhile, and the command then asks.
                 let may_ask = !self.world.has_host_paths
-                    && CLAIMS
-                        .iter()
-                        .any(|it| self.world.live(it).is_some_and(|it| it.lineage.past.is_empty()));
+                    && CLAIMS.iter().any(|it| {
+                        self.world.live(it).is_some_and(|it| it.ancestry.past.is_empty())
+                    });
                 let works =
                     self.command(line).err().is_none_or(|fix| may_ask && fix.contains("--force"));
                 self.world.check(works, || format!("rule 5: `{line}` fails"));

@@ -62,7 +62,7 @@ pub struct Directory {
     pub copied: Option<Writes>,
     pub restored_by: Option<u64>,
     /// What the agent stores about it.
-    pub lineage: VolumeDirectory,
+    pub ancestry: VolumeDirectory,
 }
 
 /// The generations of each volume.
@@ -247,12 +247,12 @@ impl World {
     }
 
     pub fn create_directory(&mut self, board: usize, volume: &str) {
-        let lineage = VolumeDirectory {
+        let ancestry = VolumeDirectory {
             identity: self.unique().to_string(),
             born_at: Some(self.state.now),
             ..Default::default()
         };
-        let empty = Directory { volume: volume.to_owned(), lineage, ..Directory::default() };
+        let empty = Directory { volume: volume.to_owned(), ancestry, ..Directory::default() };
         self.cards[board].directories.entry(path_of(volume)).or_insert(empty);
     }
 
@@ -311,7 +311,7 @@ impl World {
                 let path = self.volume(claim).path.clone();
                 let directory = self.cards[board].directories.get_mut(&path).unwrap();
                 directory.writes.insert(write);
-                directory.lineage.changed_at = self.state.now;
+                directory.ancestry.changed_at = self.state.now;
             }
         }
         self.state.now += 1;

@@ -32,7 +32,7 @@ pub enum Step {
     /// Hide the volume from its provisioner.
     Postpone,
     /// Leave the volume to its provisioner.
-    Forgo(Obstacle),
+    Skip(Obstacle),
     /// Keep the volume hidden.
     Wait,
     /// Return the volume to its provisioner.
@@ -89,7 +89,7 @@ impl Step {
         let changed = match self {
             Self::Postpone => objects::volume::postponed(&volume.object.value),
             Self::End(_) => objects::volume::without_postponement(&volume.object.value),
-            Self::Forgo(_) | Self::Wait => None,
+            Self::Skip(_) | Self::Wait => None,
         };
         Some(objects::unless_changed(&volume.object, ObjectChange::Write(changed?)))
     }
@@ -117,11 +117,11 @@ pub fn next_step(state: &VolumeClusterState, volume: &Volume, waited: Duration) 
 
     Some(if !volume.path.to_string_lossy().contains(&volume.name) {
         // With such a `pathPattern`, a late deletion could hit the files of a new installation.
-        Step::Forgo(Obstacle::ReusablePath)
+        Step::Skip(Obstacle::ReusablePath)
     } else if schedule::last_copy_targets(state, volume).is_empty() {
-        Step::Forgo(Obstacle::NoTarget)
+        Step::Skip(Obstacle::NoTarget)
     } else {
-        obstacle(state, volume).map_or(Step::Postpone, Step::Forgo)
+        obstacle(state, volume).map_or(Step::Postpone, Step::Skip)
     })
 }
 

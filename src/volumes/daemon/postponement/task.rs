@@ -185,7 +185,7 @@ impl Postponer {
         let claim = &volume.claim;
         let message = match step {
             Step::Wait => return,
-            Step::Forgo(obstacle) => return tracing::info!("{claim}: {obstacle}"),
+            Step::Skip(obstacle) => return tracing::info!("{claim}: {obstacle}"),
             Step::End(ending) => format!("{claim}: {ending}"),
             Step::Postpone => format!(
                 "{claim}: the claim was deleted, and its volume stays for a last copy, at most {} \
@@ -211,7 +211,7 @@ impl Postponer {
 
 const fn interval_after(step: Step, volume: &Volume) -> Option<Duration> {
     match step {
-        Step::Forgo(_) => None,
+        Step::Skip(_) => None,
         Step::Wait if !volume.awaits_last_copy() => Some(INTERVAL_WHILE_USED),
         Step::Wait | Step::Postpone | Step::End(_) => Some(INTERVAL),
     }

@@ -245,17 +245,17 @@ fn postponement_is_undone_byte_for_byte_and_keeps_the_policy() {
 
 #[test]
 fn volume_that_needs_no_last_copy_or_can_get_none_is_left_to_its_provisioner() {
-    let forgo = |obstacle| Some(Step::Forgo(obstacle));
+    let skip = |obstacle| Some(Step::Skip(obstacle));
     let cases: [(Change, Option<Step>); 11] = [
         (turn_off, None),
         (exclude, None),
         (retain, None),
         (|home| home.record().repositories.clear(), None),
-        (fill_card, forgo(Obstacle::ShortOfSpace)),
-        (report_disk_pressure, forgo(Obstacle::ShortOfSpace)),
-        (refuse_everywhere, forgo(Obstacle::NoTarget)),
-        (|home| home.state.boards.truncate(1), forgo(Obstacle::NoTarget)),
-        (use_path_of_claim, forgo(Obstacle::ReusablePath)),
+        (fill_card, skip(Obstacle::ShortOfSpace)),
+        (report_disk_pressure, skip(Obstacle::ShortOfSpace)),
+        (refuse_everywhere, skip(Obstacle::NoTarget)),
+        (|home| home.state.boards.truncate(1), skip(Obstacle::NoTarget)),
+        (use_path_of_claim, skip(Obstacle::ReusablePath)),
         (refuse_only_deletions, Some(Step::Postpone)),
         (Home::make_new, Some(Step::Postpone)),
     ];

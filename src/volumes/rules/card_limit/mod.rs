@@ -6,7 +6,7 @@
 //! request. The same steps give space back when the card is above its limit, or nearly full.
 //!
 //! The copies of claims that were deleted on their first day go first, and then the oldest
-//! generations of the volume with the most history. `spare` finds what may go, and `notes` has what
+//! generations of the volume with the most history. `deletable` finds what may go, and `notes` has what
 //! the store has learned from earlier steps.
 //!
 //! # Invariants
@@ -17,14 +17,14 @@
 //!   apart from a small copy of its first files.
 //! - A volume whose old generations take little space loses one only for its own backup.
 
+mod deletable;
 mod notes;
 mod plan;
 mod refusal;
-mod spare;
 
 #[cfg(test)]
 mod tests;
 
+pub use deletable::is_in_use;
 pub use notes::PruningNotes;
 pub use plan::{CardPlan, MeasuredCard, plan};
-pub use spare::is_in_use;

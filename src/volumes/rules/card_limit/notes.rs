@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::spare::{self, CardRepository};
+use super::deletable::{self, CardRepository};
 use crate::model::card_space::{CardSpace, REPACK_MIN};
 use crate::model::protocol::{JobResult, PruningStep, VolumeJob, VolumeTask};
 use crate::model::state::VolumeClusterState;
@@ -132,7 +132,7 @@ impl PruningNotes {
         if let Err(failure) = &result.outcome {
             // A backup or a restore that begins ends the session of the step, which is no fault.
             let was_displaced = record.attempted_at != task.attempted_at
-                || spare::is_in_use(state, &job.volume, &task.target);
+                || deletable::is_in_use(state, &job.volume, &task.target);
             if !was_displaced {
                 note.fail(state.now, failure.message.clone());
             }

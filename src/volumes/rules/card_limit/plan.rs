@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 
 use k3s_server_base::proto::etcdserverpb::TxnRequest;
 
+use super::deletable::{self, CardRepository, FirstDayCopy};
 use super::notes::PruningNotes;
 use super::refusal::{Bound, LargestCopy, Refusal};
-use super::spare::{self, CardRepository, FirstDayCopy};
 use crate::model::card_space::CardSpace;
 use crate::model::failure::{VolumeFailure, VolumeFailureKind};
 use crate::model::protocol::{PruningStep, PruningTask, UNUSED_PERCENT_MAX, VolumeJob, VolumeTask};
@@ -103,7 +103,7 @@ pub fn plan(state: &VolumeClusterState, card: &MeasuredCard, notes: &PruningNote
         match request.stage {
             SpaceStage::Waiting if is_wanted(state, volume) => waiting.push(backup),
             SpaceStage::Waiting => plan.decide(volume, Decision::Drop),
-            SpaceStage::Granted if spare::may_be_copied_now(state, volume, &card.target) => {
+            SpaceStage::Granted if deletable::may_be_copied_now(state, volume, &card.target) => {
                 is_grant_being_used = true;
             }
             SpaceStage::Granted if state.now.abs_diff(record.attempted_at) < GRANT_SECONDS => {
@@ -170,11 +170,11 @@ impl<'a> Planner<'a> {
             }
         }
         let first_day_copies =
-            spare::first_day_copies(state, &card.target, sizes.iter().copied(), negligible);
+            deletable::first_day_copies(state, &card.target, sizes.iter().copied(), negligible);
 
         let is_waiting = |name: &str| waiting.iter().any(|backup| backup.volume.name == name);
         sizes.retain(|&(name, bytes)| bytes >= negligible || is_waiting(name));
-        let repositories = spare::repositories(state, &card.target, sizes.into_iter());
+        let repositories = deletable::repositories(state, &card.target, sizes.into_iter());
         Self { state, card, notes, first_day_copies, repositories }
     }
 
@@ -343,7 +343,7 @@ impl<'a> Planner<'a> {
     /// before any generation does.
     fn job(&self, repository: &CardRepository<'_>) -> Option<VolumeJob> {
         let Self { state, card, notes, .. } = self;
-        if spare::is_in_use(state, repository.name, &card.target)
+        if deletable::is_in_use(state, repository.name, &card.target)
             || notes.awaits_first_retry(repository.name, state.now)
         {
             return None;

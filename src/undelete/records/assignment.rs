@@ -72,7 +72,7 @@ pub(super) fn limit(quota_bytes: Option<u64>) -> u64 {
 }
 
 /// The summaries of all deletions, with the writes that are due.
-pub(super) struct Ledger {
+pub(super) struct Assignment {
     /// The deletions by their namespace and their id.
     deletions: BTreeMap<(String, i64), Deletion>,
     limit: u64,
@@ -82,7 +82,7 @@ pub(super) struct Ledger {
     records: BTreeMap<String, Vec<u8>>,
 }
 
-impl Ledger {
+impl Assignment {
     pub(super) fn new(deletions: Vec<Deletion>, limit: u64) -> Self {
         Self {
             used_bytes: deletions.iter().map(|deletion| deletion.bytes).sum(),
@@ -315,7 +315,7 @@ impl Ledger {
 }
 
 /// Returns the space that is counted for a summary. That is what it takes in memory, so the limit
-/// of the records also bounds a ledger.
+/// of the records also bounds an assignment.
 fn summary_bytes(deletion: &Deletion) -> u64 {
     let Deletion { workloads, claims, needs, serves, .. } = deletion;
     let texts = workloads.iter().chain(needs).chain(serves).chain(claims.keys());

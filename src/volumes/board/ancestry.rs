@@ -37,7 +37,7 @@ type DirectoryId = (u64, Option<SystemTime>);
 /// The history of one directory.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Lineage {
+pub(super) struct Ancestry {
     pub(super) directory: DirectoryId,
     /// The ids of the states that the directory descends from, oldest first.
     pub(super) ancestors: Vec<String>,
@@ -66,27 +66,27 @@ pub(super) struct Exchange {
     /// Whether all previous entries are in `kept`.
     pub(super) is_cleared: bool,
     /// The history of the mount point afterwards.
-    pub(super) result: Lineage,
+    pub(super) result: Ancestry,
 }
 
 /// The content of the file. A file of an earlier release may have only the fields of `latest`.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-struct LineageFile {
+struct AncestryFile {
     claim: String,
     volume: String,
     board: String,
     #[serde(flatten)]
-    latest: Lineage,
-    others: Vec<Lineage>,
+    latest: Ancestry,
+    others: Vec<Ancestry>,
 }
 
-impl LineageFile {
+impl AncestryFile {
     fn read(path: &Path) -> Option<Self> {
         serde_json::from_slice(&fs::read(path).ok()?).ok()
     }
 
-    fn entries(job: &VolumeJob) -> impl Iterator<Item = Lineage> {
+    fn entries(job: &VolumeJob) -> impl Iterator<Item = Ancestry> {
         let mut stored = Self::read(&file(job));
         // Only a copy that has kept its modification time is younger than that time.
         let is_copy =
@@ -102,8 +102,9 @@ impl LineageFile {
 /// known by its history, or by the name that local-path-provisioner gives it.
 pub(super) fn volumes_in(storage: &Path) -> BTreeMap<String, VolumeJob> {
     let entries = |directory: &Path| fs::read_dir(directory).into_iter().flatten().flatten();
-    let files: Vec<_> =
-        entries(&storage.join(OWN_PREFIX)).filter_map(|it| LineageFile::read(&it.path())).collect();
+    let files: Vec<_> = entries(&storage.join(OWN_PREFIX))
+        .filter_map(|it| AncestryFile::read(&it.path()))
+        .collect();
     let found = entries(storage).filter_map(|entry| {
         let name = entry.file_name().into_string().ok()?;
         if !entry.file_type().ok()?.is_dir() {
@@ -112,7 +113,7 @@ pub(super) fn volumes_in(storage: &Path) -> BTreeMap<String, VolumeJob> {
 
         let name = name.split(REPLACED).next()?;
         // The inode number comes first, because it needs no access to a mount that may hang.
-        let has_it = |file: &&LineageFile| {
+        let has_it = |file: &&AncestryFile| {
             file.latest.directory.0 == entry.ino()
                 && Some(file.latest.directory) == id_of(&entry.path()).ok()
         };
@@ -197,11 +198,11 @@ pub(super) fn renamed(job: &VolumeJob) -> Vec<PathBuf> {
     found
 }
 
-impl Lineage {
+impl Ancestry {
     /// Returns the history of the directory that is at a path now; an empty one if it has none.
     pub(super) fn read(job: &VolumeJob, directory: &Path) -> Self {
         let id = id_of(directory).ok();
-        LineageFile::entries(job).find(|it| Some(it.directory) == id).unwrap_or_default()
+        AncestryFile::entries(job).find(|it| Some(it.directory) == id).unwrap_or_default()
     }
 
     /// Returns the history of a directory that has just reached the last of these states.
@@ -212,20 +213,20 @@ impl Lineage {
 
 /// Stores the histories of some directories durably and atomically, and keeps those of the others
 /// that still exist. The first is the one that is, or is about to be, at the volume's path.
-pub(super) fn write(job: &VolumeJob, changed: Vec<(&Path, Lineage)>) -> Result<()> {
+pub(super) fn write(job: &VolumeJob, changed: Vec<(&Path, Ancestry)>) -> Result<()> {
     create_state_directory(job)?;
     let path = file(job);
     let mut entries = Vec::new();
     let action = format!("write {}", path.display());
-    for (directory, lineage) in changed {
-        entries.push(Lineage { directory: id_of(directory).cannot(&action)?, ..lineage });
+    for (directory, ancestry) in changed {
+        entries.push(Ancestry { directory: id_of(directory).cannot(&action)?, ..ancestry });
     }
     let existing = renamed(job).into_iter().chain([job.path.clone()]);
     let mut unchanged: Vec<_> = existing.filter_map(|it| id_of(&it).ok()).collect();
     unchanged.retain(|id| entries.iter().all(|entry| entry.directory != *id));
-    entries.extend(LineageFile::entries(job).filter(|it| unchanged.contains(&it.directory)));
+    entries.extend(AncestryFile::entries(job).filter(|it| unchanged.contains(&it.directory)));
     let mut entries = entries.into_iter();
-    let content = LineageFile {
+    let content = AncestryFile {
         claim: job.claim.clone(),
         volume: job.volume.clone(),
         board: job.node.clone(),
