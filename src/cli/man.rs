@@ -121,7 +121,7 @@ fn main_page(root: &clap::Command) -> io::Result<String> {
     let mut out = Vec::new();
     page.render_title(&mut out)?;
     page.render_name_section(&mut out)?;
-    let mut text = String::from_utf8_lossy(&out).into_owned();
+    let mut text = String::from_utf8_lossy_owned(out);
 
     text.push_str(".SH SYNOPSIS\n\\fBk3s\\-server\\fR \\fICOMMAND\\fR [\\fIOPTIONS\\fR]\n");
     text.push_str(DESCRIPTION);

@@ -84,7 +84,7 @@ impl FromStr for K3sVersion {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let numbers = || {
-            let (kubernetes, k3s) = text.strip_prefix('v').unwrap_or(text).split_once("+k3s")?;
+            let (kubernetes, k3s) = text.trim_prefix('v').split_once("+k3s")?;
             let numbers = kubernetes.split('.').chain([k3s]).map(|number| number.parse().ok());
             numbers.collect::<Option<Vec<u32>>>()?.try_into().ok()
         };

@@ -20,8 +20,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::task::{AbortHandle, JoinHandle};
+use tokio::task::AbortHandle;
 use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::Member;
 use crate::transport::{BoxStream, CallError, Method, RequestHandler, StreamMethod, Transport};
@@ -174,13 +175,13 @@ impl TestNetwork {
         from: NodeId,
         to: NodeId,
         task: impl Future<Output = T> + Send + 'static,
-    ) -> (AbortOnDrop<T>, Arc<AtomicBool>) {
+    ) -> (AbortOnDropHandle<T>, Arc<AtomicBool>) {
         let (task, broken) = (tokio::spawn(task), Arc::new(AtomicBool::new(false)));
         let mut wires = self.lock();
         wires.carriers.retain(|carrier| !carrier.task.is_finished());
         let handle = task.abort_handle();
         wires.carriers.push(Carrier { from, to, task: handle, broken: Arc::clone(&broken) });
-        (AbortOnDrop(task), broken)
+        (AbortOnDropHandle::new(task), broken)
     }
 
     /// Waits for the latency of one message of a call. Returns false if the message is lost.
@@ -227,15 +228,6 @@ impl Wires {
     }
 }
 
-/// A task handle that aborts the task when it is dropped.
-struct AbortOnDrop<T>(JoinHandle<T>);
-
-impl<T> Drop for AbortOnDrop<T> {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
-}
-
 /// The transport of one node in the test network.
 struct TestTransport {
     network: TestNetwork,
@@ -265,9 +257,9 @@ impl Transport for TestTransport {
                 response.map_err(CallError::Refused)
             };
             // The call runs in its own task, so that breaking the connection can abort it.
-            let (mut task, _) = carrier.spawn(from, to, tokio::time::timeout(timeout, call));
+            let (task, _) = carrier.spawn(from, to, tokio::time::timeout(timeout, call));
             let interrupted = |what: String| Err(CallError::Interrupted(what));
-            match (&mut task.0).await {
+            match task.await {
                 Ok(Ok(response)) => response,
                 Ok(Err(_elapsed)) => interrupted(format!("no response for {timeout:?}")),
                 Err(_aborted) => interrupted("the connection broke".to_owned()),
@@ -327,7 +319,7 @@ impl Pipe {
     fn lay<T: Send + 'static>(
         self,
         mut source: BoxStream<T>,
-    ) -> (AbortOnDrop<()>, BoxStream<Option<T>>) {
+    ) -> (AbortOnDropHandle<()>, BoxStream<Option<T>>) {
         let Self { network, from, to } = self;
         let (sender, receiver) = mpsc::channel::<InPipe<T>>(16);
         let (whole, ended) = oneshot::channel::<()>();

@@ -103,7 +103,7 @@ fn update_lists(progress: &dyn Fn(&str)) -> Result<Vec<String>, String> {
 }
 
 fn last_output() -> String {
-    String::from_utf8_lossy(&fs::read(OUTPUT).unwrap_or_default()).into_owned()
+    String::from_utf8_lossy_owned(fs::read(OUTPUT).unwrap_or_default())
 }
 
 fn store(env: &Env, name: &str, list: &str) -> Result<(), String> {
@@ -184,7 +184,7 @@ pub fn label(package: &Path) -> Result<String, String> {
     let mut command = program("dpkg-deb");
     command.args(["--show", "--showformat=${Package} ${Version}"]).arg(package);
     let output = command.output().map_err(|error| format!("dpkg-deb: {error}"))?;
-    let label = String::from_utf8_lossy(&output.stdout).into_owned();
+    let label = String::from_utf8_lossy_owned(output.stdout);
     if output.status.success() {
         Ok(label)
     } else {
@@ -197,7 +197,7 @@ pub fn would_install(packages: &[&Path]) -> Result<(), String> {
     let mut command = apt();
     let output = command.args(["install", "--simulate", "--fix-broken"]).args(packages).output();
     let output = output.map_err(|error| format!("apt-get: {error}"))?;
-    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    let text = String::from_utf8_lossy_owned([output.stdout, output.stderr].concat());
     // A simulation succeeds even for a downgrade, which the real run would reject.
     if text.contains("will be DOWNGRADED") {
         return Err("a newer version is already installed".to_owned());
@@ -267,7 +267,7 @@ fn logged(command: &mut Command) -> std::io::Result<(bool, String)> {
     let status = command.stderr(file.try_clone()?).stdout(file).status()?;
     let text = fs::read(OUTPUT)?;
     std::io::Write::write_all(&mut std::io::stderr(), &text).unwrap_or_default();
-    Ok((status.success(), String::from_utf8_lossy(&text).into_owned()))
+    Ok((status.success(), String::from_utf8_lossy_owned(text)))
 }
 
 fn is_locked(text: &str) -> bool {

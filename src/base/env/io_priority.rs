@@ -72,13 +72,8 @@ pub fn spawn<T: Send + 'static>(
 /// Runs `work`, and gives priority to the uncached reads and the syncs that it makes through
 /// [`super::Disk`] on this thread.
 pub fn for_client<T>(work: impl FnOnce() -> T) -> T {
-    struct Restore(bool);
-    impl Drop for Restore {
-        fn drop(&mut self) {
-            IS_FOR_CLIENT.set(self.0);
-        }
-    }
-    let _restore = Restore(IS_FOR_CLIENT.replace(true));
+    let _restore =
+        std::mem::DropGuard::new(IS_FOR_CLIENT.replace(true), |before| IS_FOR_CLIENT.set(before));
     work()
 }
 

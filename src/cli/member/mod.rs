@@ -431,7 +431,7 @@ pub(super) fn closed_client_ports(roll: &ClusterMembers) -> String {
 fn addresses(member: &pb::Member) -> String {
     let bare = |url: &String, port| {
         let address = url.trim_start_matches("https://");
-        address.strip_suffix(port).unwrap_or(address).to_owned()
+        address.trim_suffix(port).to_owned()
     };
     let mut all: Vec<String> = member.peer_ur_ls.iter().map(|url| bare(url, ":2380")).collect();
     for address in member.client_ur_ls.iter().map(|url| bare(url, ":2379")) {

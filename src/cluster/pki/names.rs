@@ -84,7 +84,7 @@ impl Names {
 /// digits, `-` and `_`. The first label may be `*`. A name of only digits and dots is rejected as a
 /// mistyped address.
 fn is_host(name: &str) -> bool {
-    let rest = name.strip_prefix("*.").unwrap_or(name);
+    let rest = name.trim_prefix("*.");
     let label = |label: &str| {
         (1..=63).contains(&label.len())
             && label

@@ -87,7 +87,7 @@ impl ArchiveWriter {
 
         let mut inner = ZipWriter::new_stream(encrypted);
         inner.set_comment(stamp.comment())?;
-        let member = name.strip_suffix(ZIP).unwrap_or(name);
+        let member = name.trim_suffix(ZIP);
         inner.start_file(member, options.compression_method(CompressionMethod::Deflated))?;
         Ok(Self { input: Input::Compressed(Box::new(inner)), ready })
     }

@@ -169,7 +169,7 @@ impl BackupCatalog {
 fn delete(backup: &Deletable<'_>, delete: impl FnOnce() -> io::Result<bool>) -> io::Result<()> {
     let file = backup.file();
     let reason = backup.reason();
-    let path = file.location.strip_prefix("file://").unwrap_or(&file.location);
+    let path = file.location.trim_prefix("file://");
     if !file.ours() && !file.copy {
         return Err(io::Error::other(format!(
             "{path} was not deleted, because it is not marked as a backup of this cluster. \

@@ -23,7 +23,7 @@ pub(super) fn of(series: &str, server: &str, made: SystemTime, compressed: bool)
 }
 
 fn split_time(name: &str) -> Option<(&str, SystemTime)> {
-    let (rest, seconds) = name.strip_suffix(ZIP).unwrap_or(name).rsplit_once('-')?;
+    let (rest, seconds) = name.trim_suffix(ZIP).rsplit_once('-')?;
     Some((rest, UNIX_EPOCH.checked_add(Duration::from_secs(seconds.parse().ok()?))?))
 }
 

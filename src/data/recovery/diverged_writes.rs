@@ -73,7 +73,7 @@ pub struct OnlyHere {
 
 fn read_report(env: &Env, quarantine_dir: &Path) -> Option<String> {
     let bytes = small_file::read(&*env.disk, &quarantine_dir.join(REPORT)).ok()??;
-    Some(String::from_utf8_lossy(&bytes).into_owned())
+    Some(String::from_utf8_lossy_owned(bytes))
 }
 
 /// Returns whether the directory has been compared with any data.

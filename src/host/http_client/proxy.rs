@@ -78,7 +78,7 @@ fn is_exempt(url: &http::Uri, list: &str) -> bool {
             let network = || Cidr::new(network.parse().ok()?, prefix.parse().ok()?);
             return network().zip(address).is_some_and(|(network, it)| network.contains(it));
         }
-        let name = entry.strip_suffix(&format!(":{port}")).unwrap_or(&entry);
+        let name = entry.trim_suffix(&format!(":{port}"));
         let name = name.trim_start_matches("*.").trim_matches(['[', ']', '.']);
         host == name
             || (!name.is_empty() && host.ends_with(&format!(".{name}")))

@@ -265,7 +265,7 @@ impl Line {
                 }
             }
             _ => {
-                let name = name.strip_prefix("k3s.").unwrap_or(name);
+                let name = name.trim_prefix("k3s.");
                 self.fields.push_str(&format!(" {name}={}", printable(value)));
             }
         }

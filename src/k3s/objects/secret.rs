@@ -73,7 +73,7 @@ pub fn s3_with(
     }
     let mut texts: BTreeMap<String, String> = data
         .into_iter()
-        .map(|(name, value)| (name, String::from_utf8_lossy(&value).into_owned()))
+        .map(|(name, value)| (name, String::from_utf8_lossy_owned(value)))
         .collect();
     let authorities: Vec<String> = authorities.iter().map(|pem| BASE64.encode(pem)).collect();
     texts.insert(AUTHORITY.to_owned(), authorities.join(" "));

@@ -57,7 +57,7 @@ impl HttpHook {
         let Self { scheme, host, port, path, .. } = self;
         let host = if host.is_empty() { pod_address } else { host };
         let host = if host.contains(':') { format!("[{host}]") } else { host.to_owned() };
-        format!("{scheme}://{host}:{port}/{}", path.strip_prefix('/').unwrap_or(path))
+        format!("{scheme}://{host}:{port}/{}", path.trim_prefix('/'))
     }
 }
 

@@ -65,7 +65,7 @@ impl EffectiveConfig {
         let service = K3sService::of(paths, &unit_name);
         let environment = service.environment();
         let K3sService { file: unit, arguments, variables, mut unread, .. } = service;
-        let is_wrapped = arguments.is_none() && !unit.as_os_str().is_empty();
+        let is_wrapped = arguments.is_none() && !unit.is_empty();
         let (given, stray) = flags(&arguments.unwrap_or_default());
         unread.extend(stray.map(|why| UnreadableFile { path: unit.clone(), why }));
         let arguments = MergedSettings::merge(&[], &given, &EnvVariables::new());

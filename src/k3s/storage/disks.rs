@@ -96,8 +96,7 @@ struct MountPoints {
 impl MountPoints {
     fn of_host() -> Self {
         // A comment in another encoding must not hide the entries.
-        let read =
-            |path: &Path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
+        let read = |path: &Path| String::from_utf8_lossy_owned(fs::read(path).unwrap_or_default());
         let mut declared = fstab_mount_points(&read(Path::new("/etc/fstab")));
         let units = fs::read_dir("/etc/systemd/system").into_iter().flatten().flatten();
         let units = units.map(|entry| entry.path());

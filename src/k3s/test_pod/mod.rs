@@ -238,7 +238,7 @@ impl<'a> TestPod<'a> {
         if !output.status.success() {
             return Err(unanswered(format!("journalctl: {}", output.status)));
         }
-        Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+        Ok(String::from_utf8_lossy_owned(output.stdout))
     }
 
     fn retry_until<E>(

@@ -27,8 +27,8 @@ use openraft::StorageError;
 use openraft::errors::{ReplicationClosed, StreamingError};
 use openraft::type_config::TypeConfigExt as _;
 use tokio::sync::{oneshot, watch};
-use tokio::task::JoinHandle;
 use tokio::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::rpc_error::{RpcError, rpc_error, undecodable_response};
 use super::wire::{self, SnapshotHeader, SnapshotReply};
@@ -215,12 +215,12 @@ pub(crate) fn handle_stream(
     requests: Requests,
 ) -> BoxStream<Result<Bytes, Refused>> {
     let (chunks, stored) = watch::channel(0);
-    let work = AbortOnDrop(tokio::spawn(accept(node, from, requests, chunks)));
+    let work = AbortOnDropHandle::new(tokio::spawn(accept(node, from, requests, chunks)));
     Box::pin(stream::unfold(Some((work, stored)), |state| async move {
         let (mut work, stored) = state?;
         tokio::select! {
             biased;
-            done = &mut work.0 => {
+            done = &mut work => {
                 let done = match done {
                     Ok(Ok(vote)) => Ok(wire::encode_snapshot_reply(SnapshotReply::Done(vote))),
                     Ok(Err(refused)) => Err(refused),
@@ -234,15 +234,6 @@ pub(crate) fn handle_stream(
             }
         }
     }))
-}
-
-/// A task handle that aborts the task when it is dropped.
-struct AbortOnDrop<T>(JoinHandle<T>);
-
-impl<T> Drop for AbortOnDrop<T> {
-    fn drop(&mut self) {
-        self.0.abort();
-    }
 }
 
 /// Receives a snapshot, verifies it and installs it. Returns this node's vote, which differs from

@@ -47,7 +47,7 @@ impl Validator<'_> {
             let plain =
                 || endpoint.strip_prefix("http://").filter(|_| self.boolean("insecure-http"));
             let Some(rest) = secure.or_else(plain) else { return false };
-            let authority = rest.strip_suffix('/').unwrap_or(rest);
+            let authority = rest.trim_suffix('/');
             let Some((name, Some(port))) = split_authority(authority) else { return false };
             port.parse().is_ok_and(|port| self.is_client_port(port))
                 && (self.is_this_host(name, host) || self.is_joined(name))

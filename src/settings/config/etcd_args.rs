@@ -186,7 +186,7 @@ pub fn read(items: &[ConfigItem], problems: &mut Problems) -> EtcdOptions {
         let Ok((name, value)) = kinds::argument(&item.text) else {
             continue;
         };
-        let name = name.strip_prefix("experimental-").unwrap_or(name);
+        let name = name.trim_prefix("experimental-");
         if !HONOURED.contains(&name) {
             problems.push(without_effect(item, name));
             continue;

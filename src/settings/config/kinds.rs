@@ -82,7 +82,7 @@ fn host(text: &str) -> Result<(), ParseProblem> {
             && !part.ends_with('-')
     };
     let is_host = |text: &str| {
-        let rest = text.strip_prefix("*.").unwrap_or(text);
+        let rest = text.trim_prefix("*.");
         text.parse::<IpAddr>().is_ok()
             || text.len() <= 253
                 && rest.split('.').all(is_part)

@@ -99,7 +99,7 @@ pub fn meant(name: &str) -> Option<&'static str> {
     }
 
     let normalized = plain(name);
-    let normalized = normalized.strip_prefix("k3s-").unwrap_or(&normalized);
+    let normalized = normalized.trim_prefix("k3s-");
     for (key, other_names) in BOOTSTRAP_KEYS {
         if *key == normalized || other_names.contains(&normalized) {
             return Some(key);

@@ -78,7 +78,7 @@ pub fn integer(text: &str, min: i64, max: i64) -> Result<i64, ParseProblem> {
 }
 
 pub(super) fn decimal(text: &str) -> Option<i64> {
-    let digits = text.strip_prefix('-').unwrap_or(text);
+    let digits = text.trim_prefix('-');
     let is_plain =
         digits.bytes().all(|b| b.is_ascii_digit()) && (digits == "0" || !digits.starts_with('0'));
     text.parse().ok().filter(|_| is_plain)

@@ -253,7 +253,7 @@ fn url(endpoint: &str, insecure: bool, region: &str, bucket: &str) -> String {
     let (scheme, host) =
         endpoint.split_once("://").unwrap_or((if insecure { "http" } else { "https" }, endpoint));
     let host = host.trim_end_matches('/').to_ascii_lowercase();
-    let host = host.strip_suffix(&format!("/{bucket}")).unwrap_or(&host);
+    let host = host.trim_suffix(&format!("/{bucket}"));
     let scheme = scheme.to_ascii_lowercase();
     if host == AMAZON && region != AMAZON_REGION {
         return format!("{scheme}://s3.{region}.amazonaws.com");

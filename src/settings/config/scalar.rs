@@ -90,13 +90,13 @@ fn integer(digits: &str) -> Option<String> {
 /// Returns whether the text matches the library's float pattern: an optional sign, digits with at
 /// most one point, and an optional exponent.
 fn is_float(text: &str) -> bool {
-    let text = text.strip_prefix(['+', '-']).unwrap_or(text);
+    let text = text.trim_prefix(['+', '-']);
     let (mantissa, exponent) = match text.find(['e', 'E']) {
         Some(at) => (&text[..at], Some(&text[at + 1..])),
         None => (text, None),
     };
     let exponent_is_right = exponent.is_none_or(|exponent| {
-        let digits = exponent.strip_prefix(['+', '-']).unwrap_or(exponent);
+        let digits = exponent.trim_prefix(['+', '-']);
         !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit())
     });
     let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));

@@ -175,7 +175,7 @@ fn parse(text: &str) -> Result<CronSchedule, String> {
 fn meant(text: &str) -> Option<String> {
     let lower = text.trim().to_ascii_lowercase();
     let fields: Vec<&str> = lower.split_whitespace().collect();
-    let every = lower.strip_prefix("every").unwrap_or(&lower).trim().replace(' ', "");
+    let every = lower.trim_prefix("every").trim().replace(' ', "");
     let mut ways = vec![format!("@{lower}"), format!("@every {every}"), text.replace('\\', "")];
     if let [seconds, rest @ ..] = fields.as_slice()
         && rest.len() == 5

@@ -39,7 +39,7 @@ impl ParserError {
             let digits =
                 |text: &str| text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
             let (line, tail) = after.split_at(digits(after));
-            let tail = tail.strip_prefix(" column ").unwrap_or(tail);
+            let tail = tail.trim_prefix(" column ");
             let (column, tail) = tail.split_at(digits(tail));
             positions.push((line.parse().unwrap_or(1).max(1), column.parse().unwrap_or(1)));
             rest = tail;
@@ -224,7 +224,7 @@ fn section(line: &str) -> Option<LineMistake> {
 /// Detects `token=…`, as written in an environment file.
 fn assignment(line: &str) -> Option<LineMistake> {
     let typed = line.trim_start();
-    let typed = typed.strip_prefix("export ").unwrap_or(typed);
+    let typed = typed.trim_prefix("export ");
     let (name, value) = typed.split_once('=')?;
     let name = name.trim_end();
     is_name(name).then(|| {

@@ -40,7 +40,7 @@ impl ServerUrl {
             let wrong = ParseProblem::new("does not use https", "https://HOST:6443");
             return Err(if Self::parse(&secure).is_ok() { wrong.value(secure) } else { wrong });
         }
-        let authority = rest.strip_suffix('/').unwrap_or(rest);
+        let authority = rest.trim_suffix('/');
         let (host, port) = split_authority(authority).ok_or_else(wrong)?;
         let port = match port {
             None => None,
@@ -174,7 +174,7 @@ impl ServerUrl {
 /// Returns whether a resolver would treat the host as a numeric address, in any notation.
 fn ends_in_number(host: &str) -> bool {
     let last = host.trim_end_matches('.').rsplit('.').next().unwrap_or(host);
-    let digits = last.strip_prefix("0x").unwrap_or(last);
+    let digits = last.trim_prefix("0x");
     let is_digit = |b: u8| b.is_ascii_digit() || digits.len() < last.len() && b.is_ascii_hexdigit();
     !last.is_empty() && digits.bytes().all(is_digit)
 }

@@ -790,7 +790,7 @@ pub(super) async fn open(
         disk.create_dir_all(dir).map_err(WalOpenError::io("create", dir))?;
     }
     // An interrupted earlier attempt may have created the directory without making it durable.
-    if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
+    if let Some(parent) = dir.parent().filter(|parent| !parent.is_empty()) {
         disk.sync_dir(parent).map_err(WalOpenError::io("sync", parent))?;
     }
     // The name of a slot that an earlier process created may not be durable yet.

@@ -114,7 +114,7 @@ fn prepare_dirs(disk: &dyn Disk, dir: &Path, old: Old<'_>) -> Result<(), WalOpen
     };
     for dir in archive_dir.into_iter().chain([dir]) {
         disk.create_dir_all(dir).map_err(WalOpenError::io("create", dir))?;
-        if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
+        if let Some(parent) = dir.parent().filter(|parent| !parent.is_empty()) {
             disk.sync_dir(parent).map_err(WalOpenError::io("sync", parent))?;
         }
     }

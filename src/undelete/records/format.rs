@@ -175,7 +175,7 @@ pub fn volume_key(volume: &str) -> String {
 
 /// Returns the first key after all keys under a prefix that ends in a slash.
 pub fn end_of(prefix: &str) -> Bytes {
-    format!("{}0", prefix.strip_suffix('/').unwrap_or(prefix)).into()
+    format!("{}0", prefix.trim_suffix('/')).into()
 }
 
 pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> RequestOp {

@@ -102,7 +102,7 @@ fn query(patterns: &[&str]) -> String {
     command.args(["--show", "--showformat=${Package} ${Version} ${db:Status-Status}\\n"]);
     // The exit status is ignored, because no system has all of the packages.
     let output = command.args(patterns).stdin(Stdio::null()).output();
-    String::from_utf8_lossy(&output.map(|output| output.stdout).unwrap_or_default()).into_owned()
+    String::from_utf8_lossy_owned(output.map(|output| output.stdout).unwrap_or_default())
 }
 
 #[cfg(test)]

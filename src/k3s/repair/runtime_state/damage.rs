@@ -73,7 +73,7 @@ fn tail(path: &Path) -> io::Result<String> {
     file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(LOG_TAIL_BYTES)))?;
     let mut bytes = Vec::new();
     file.take(LOG_TAIL_BYTES).read_to_end(&mut bytes)?;
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
+    Ok(String::from_utf8_lossy_owned(bytes))
 }
 
 fn k3s_log(directories: &StateDirectories) -> String {
@@ -83,7 +83,7 @@ fn k3s_log(directories: &StateDirectories) -> String {
     let unit = detect::unit_of(&K3sPaths::default(), BoardRole::worker_if(directories.is_worker));
     let arguments = ["--boot", "--since=-5min", "--lines=1000", "--output=cat", "-u", &unit];
     let output = Command::new("journalctl").args(arguments).output();
-    output.map(|it| String::from_utf8_lossy(&it.stdout).into_owned()).unwrap_or_default()
+    output.map(|it| String::from_utf8_lossy_owned(it.stdout)).unwrap_or_default()
 }
 
 fn is_database_error(line: &str) -> bool {

@@ -94,7 +94,7 @@ impl K3sService {
 
     fn text(&mut self, path: &Path) -> String {
         let bytes = read(path, &mut self.unread);
-        String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned()
+        String::from_utf8_lossy_owned(bytes.unwrap_or_default())
     }
 }
 

@@ -150,7 +150,7 @@ fn with_braced_variables(word: &str, variables: &EnvVariables) -> String {
             rest = next;
         } else {
             expanded.push('$');
-            rest = after.strip_prefix('$').unwrap_or(after);
+            rest = after.trim_prefix('$');
         }
     }
 

@@ -730,7 +730,7 @@ pub fn remove(env: &Env, path: &Path) -> io::Result<()> {
 
 fn parent(path: &Path) -> &Path {
     match path.parent() {
-        Some(parent) if !parent.as_os_str().is_empty() => parent,
+        Some(parent) if !parent.is_empty() => parent,
         _ => Path::new("."),
     }
 }

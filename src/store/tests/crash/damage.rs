@@ -5,12 +5,12 @@ use std::path::{Path, PathBuf};
 
 use k3s_server_base::testkit::FaultDisk;
 use k3s_server_base::types::{ClusterId, LogIndex, NodeId, SegmentNo};
+use k3s_server_store::wal::format::Defect;
+use k3s_server_store::wal::{LogIdentity, LogRecord, Wal, WalOpenError, inspect};
 
 use crate::model::{Model, entry};
 use crate::power::script;
 use crate::run::{DIR, IDENTITY, Run, block_on, disk, options, read};
-use crate::wal::format::Defect;
-use crate::wal::{LogIdentity, LogRecord, Wal, WalOpenError, inspect};
 
 /// Runs the first `steps` appends of the script, closes the log cleanly, and returns its disk and
 /// its model.

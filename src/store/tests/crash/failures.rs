@@ -3,11 +3,11 @@
 
 use k3s_server_base::testkit::disk::{DiskOperation, FailureMode, Fate, Fault, SECTOR, random};
 use k3s_server_base::testkit::{FaultDisk, Random};
+use k3s_server_store::wal::LogRecord;
 
 use crate::model::{Model, entry};
 use crate::power::script;
 use crate::run::{Crashed, Run, block_on, check_usable, disk, read};
-use crate::wal::LogRecord;
 
 /// Runs the script with an injected fault. Returns `None` if the script ends before the fault
 /// occurs.

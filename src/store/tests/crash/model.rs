@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use k3s_server_base::testkit::Random;
 use k3s_server_base::types::{LogId, LogIndex, NodeId, Term, Vote};
-
-use crate::wal::{HardState, LogEntry, LogRecord};
+use k3s_server_store::wal::{HardState, LogEntry, LogRecord};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Model {

@@ -3,10 +3,10 @@
 
 use k3s_server_base::testkit::disk::{Fate, Fault, Rest, SECTOR, changes, prefix, random};
 use k3s_server_base::testkit::{FaultDisk, Random};
+use k3s_server_store::wal::LogRecord;
 
 use crate::model::{Model, entry, id, vote};
 use crate::run::{Crashed, Run, block_on, check_usable, disk};
-use crate::wal::LogRecord;
 
 const RESTS: [Rest; 4] = [Rest::Old, Rest::Zeros, Rest::Ones, Rest::Garbage(42)];
 

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use k3s_server_base::testkit::{self, FaultDisk, ManualClock};
 use k3s_server_base::types::{ClusterId, LogIndex, NodeId};
-
-use crate::model::Model;
-use crate::wal::{
+use k3s_server_store::wal::{
     LogEntry, LogIdentity, LogRecord, Recovery, Urgency, Wal, WalOpenError, WalOptions,
 };
+
+use crate::model::Model;
 
 pub(crate) const DIR: &str = "/data/wal";
 

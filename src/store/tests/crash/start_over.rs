@@ -7,10 +7,12 @@ use k3s_server_base::env::Env;
 use k3s_server_base::testkit::disk::{Fate, Fault, random};
 use k3s_server_base::testkit::{self, FaultDisk, ManualClock, Random};
 use k3s_server_base::types::{LogId, Term, Vote};
+use k3s_server_store::wal::{
+    Beginning, LogRecord, Old, Salvage, WalOpenError, inspect, salvage, start_over,
+};
 
 use crate::model::{Model, entry, id, vote};
 use crate::run::{DIR, IDENTITY, Run, block_on, check_usable, disk, options};
-use crate::wal::{Beginning, LogRecord, Old, Salvage, WalOpenError, inspect, salvage, start_over};
 
 fn env(disk: &FaultDisk) -> Env {
     testkit::env(disk, &ManualClock::new(), 77)
@@ -51,7 +53,7 @@ fn read(disk: &FaultDisk, covered: LogId) -> Salvage {
 }
 
 /// Returns the model's entries after `index`.
-fn after(model: &Model, index: u64) -> Vec<crate::wal::LogEntry> {
+fn after(model: &Model, index: u64) -> Vec<k3s_server_store::wal::LogEntry> {
     model.entries.range(index + 1..).map(|(_, entry)| entry.clone()).collect()
 }
 
@@ -339,7 +341,7 @@ fn many_entries_are_kept_in_one_larger_slot() {
         .map(|index| {
             let mut payload = vec![0; 9_000];
             noise.fill(&mut payload);
-            crate::wal::LogEntry { id: id(4, index), payload: payload.into() }
+            k3s_server_store::wal::LogEntry { id: id(4, index), payload: payload.into() }
         })
         .collect();
     let beginning = Beginning { after: Some(id(4, 10)), vote: None, entries: entries.clone() };

@@ -4,12 +4,13 @@
 use std::path::Path;
 use std::task::{Context, Waker};
 
-use k3s_server_base::testkit::{FaultDisk, Random};
+use k3s_server_store::mvcc::backend::{Backend, BackendOptions};
 use redb::StorageBackend;
 
 use crate::PATH;
+use k3s_server_base::testkit::{FaultDisk, Random};
+
 use crate::card;
-use crate::mvcc::backend::{Backend, BackendOptions};
 
 /// The number of blocks in a database of 400 MB, whose map takes 800 KB.
 const BLOCKS: u64 = 100_000;

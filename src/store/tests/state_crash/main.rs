@@ -23,13 +23,12 @@ use std::task::{Context, Poll, Waker};
 use k3s_server_base::env::{Disk, DiskFile, Env, Open};
 use k3s_server_base::testkit::disk::{self, DiskOperation, Fate};
 use k3s_server_base::testkit::{FaultDisk, Random, WatchedDisk};
+use k3s_server_store::mvcc::backend::{
+    self, Backend, BackendFailure, BackendOptions, DamagedBlock, Epoch, StateOpenError,
+};
 use redb::{
     BackendError, Database, Durability, ReadableDatabase, ReadableTable, StorageBackend,
     TableDefinition,
-};
-
-use crate::mvcc::backend::{
-    self, Backend, BackendFailure, BackendOptions, DamagedBlock, Epoch, StateOpenError,
 };
 
 const TABLE: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("t");
