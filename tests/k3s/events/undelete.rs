@@ -174,15 +174,17 @@ fn upgrade(scene: &Scene<'_>, greeting: &str, expected: &Json) {
     assert_eq!(identity(scene), *expected);
 }
 
-/// Returns the uid and the resource version of each object of the second app.
+/// Returns the uid and the version of each object of the second app.
 fn neighbour(scene: &Scene<'_>) -> Vec<String> {
     let kinds = "secret,configmap,pvc,deploy,pod,service,ingress,account";
     let all: Json = serde_json::from_str(&kubectl(scene, &format!("get {kinds} -o json"))).unwrap();
-    let metadata = items(&all["items"]).iter().map(|object| &object["metadata"]);
-    metadata
-        .filter(|it| it["name"].as_str().unwrap().contains("wiki"))
-        .map(|it| format!("{} {} {}", it["name"], it["uid"], it["resourceVersion"]))
-        .collect()
+    let describe = |object: &Json| {
+        // The kubelet writes a pod's status once more, about a minute after its start.
+        let version = if object["kind"] == "Pod" { "generation" } else { "resourceVersion" };
+        let metadata = &object["metadata"];
+        format!("{} {} {}", name(object), metadata["uid"], metadata[version])
+    };
+    items(&all["items"]).iter().filter(|it| name(it).contains("wiki")).map(describe).collect()
 }
 
 /// Kills the command when it announces one of these steps. The previous one may have got further
@@ -225,7 +227,8 @@ pub fn undelete_app(scene: &mut Scene<'_>) {
     });
     let before = neighbour(scene);
     undelete(scene, "after `helm uninstall`", &expected);
-    assert!(before.len() > 1 && neighbour(scene) == before, "{before:?}");
+    assert!(before.len() > 1, "{before:?}");
+    assert_eq!(neighbour(scene), before);
     helm(scene, "uninstall wiki --wait");
 
     back_up(scene);
