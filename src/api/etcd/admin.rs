@@ -9,7 +9,7 @@
 //!   overwrite each other.
 //! - Every change of a flag, including a refused one, is logged with the client that requested it.
 
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::Instant;
 
 use bytes::Bytes;
 use tonic::{Request, Response, Status};
@@ -19,6 +19,7 @@ use super::error::store_failed;
 use k3s_server_base::announce;
 use k3s_server_base::env::Clock;
 use k3s_server_base::events::{EventId, fields};
+use k3s_server_base::formatting::unix;
 use k3s_server_base::metrics::backups::BackupsSeen;
 use k3s_server_base::metrics::process;
 use k3s_server_base::proto::etcdserverpb::AlarmType;
@@ -149,12 +150,6 @@ fn audit(request: &ChangeFlagRequest, by: &str, from: &str, result: &Result<Flag
     }
 }
 
-/// Converts a time to Unix seconds.
-fn seconds(time: SystemTime) -> i64 {
-    let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
-    i64::try_from(since.as_secs()).unwrap_or(i64::MAX)
-}
-
 fn broken_link(broken: &raft::BrokenLink, status: &raft::Status, clock: &dyn Clock) -> BrokenLink {
     let last_seen = broken.last_seen.and_then(|at| clock.wall().checked_sub(clock.now() - at));
     BrokenLink {
@@ -173,7 +168,7 @@ fn backup_status(seen: BackupsSeen) -> BackupStatus {
     let is_in_s3 = seen.in_s3.as_ref() == Some(&newest.name);
     BackupStatus {
         name: newest.name,
-        made: seconds(newest.made),
+        made: unix(newest.made),
         bytes: newest.bytes,
         servers: newest.servers.into_iter().chain(is_in_s3.then(|| "S3".to_owned())).collect(),
         overdue_secs,
@@ -249,9 +244,9 @@ impl Admin for AdminService {
             barrier_p99: node_status.fsync_latency_micros(0.99),
             barrier_slowest: node_status.fsync_latency_micros(1.0),
             written: node_status.written.bytes,
-            written_since: seconds(node_status.written.since),
+            written_since: unix(node_status.written.since),
             alarms: stored.alarms.iter().map(alarm).collect(),
-            last_error_at: node_status.last_error.as_ref().map_or(0, |trouble| seconds(trouble.at)),
+            last_error_at: node_status.last_error.as_ref().map_or(0, |trouble| unix(trouble.at)),
             last_error: node_status.last_error.map(|trouble| trouble.text).unwrap_or_default(),
             notice: node_status.notice.unwrap_or_default(),
             writes_wait: outage.map_or_else(String::new, |one| one.sentence(&*parts.env.clock)),

@@ -14,12 +14,13 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use rustls::pki_types::UnixTime;
 use rustls::time_provider::TimeProvider;
 
 use k3s_server_base::env::Clock;
+use k3s_server_base::formatting::unix;
 
 use super::Names;
 
@@ -61,22 +62,17 @@ const _: () = {
 
 /// Returns the Unix time for certificate checks: the wall clock, but never before this release.
 pub fn certificate_time(wall: SystemTime) -> i64 {
-    seconds(wall).max(RELEASED)
+    unix(wall).max(RELEASED)
 }
 
 /// Returns whether the wall clock is before the release date, and so certainly wrong.
 pub fn clock_is_unset(wall: SystemTime) -> bool {
-    seconds(wall) < RELEASED
+    unix(wall) < RELEASED
 }
 
 /// Returns whether the wall clock, which should show `expected`, was stepped in either direction.
 pub(super) fn was_stepped(expected: SystemTime, found: SystemTime) -> bool {
     STEP_MIN < found.duration_since(expected).unwrap_or_else(|behind| behind.duration())
-}
-
-fn seconds(wall: SystemTime) -> i64 {
-    wall.duration_since(UNIX_EPOCH)
-        .map_or(0, |since| i64::try_from(since.as_secs()).unwrap_or(i64::MAX))
 }
 
 /// The clock with which rustls checks certificates. It never returns a time before the release
@@ -165,6 +161,8 @@ pub(super) fn due(
 
 #[cfg(test)]
 mod tests {
+    use std::time::UNIX_EPOCH;
+
     use super::*;
 
     const FAR: i64 = RELEASED + AUTHORITY_LIFE;
