@@ -79,8 +79,8 @@ fn install(scene: &Scene<'_>) {
 
 fn delete_chart(scene: &Scene<'_>, app: &str) {
     kubectl(scene, "kube-system", &format!("delete helmchart {app} --timeout=5m"));
-    until("the claim is gone", || {
-        scene.api.get(&format!("/api/v1/namespaces/{app}/persistentvolumeclaims/notes")).is_null()
+    until("the volume is gone", || {
+        scene.api.list(VOLUMES).iter().all(|it| it["spec"]["claimRef"]["namespace"] != app)
     });
 }
 
@@ -161,9 +161,6 @@ pub fn deleted_helm_charts(scene: &mut Scene<'_>) {
     for app in APPS {
         delete_chart(scene, app);
         kubectl(scene, app, &format!("delete namespace {app}"));
-        until("the volume is gone", || {
-            scene.api.list(VOLUMES).iter().all(|it| it["spec"]["claimRef"]["namespace"] != app)
-        });
         scene.run(&["undelete", app, "--forget", "--delete-copies", "--yes"]);
         until("the app has no copy", || !scene.run(&["volume", "list"]).contains(app));
     }
