@@ -4,6 +4,13 @@ use std::io;
 use std::path::Path;
 
 use clap::Subcommand;
+use serde_json::{Value as Json, json};
+
+use super::call::CommandContext;
+use super::failure::{CommandFailure, failed};
+use super::options::{AFTER_HELP, ConfigFlags, OutputFormat, TableOrJson};
+use super::prompt::confirm;
+use super::table;
 use k3s_server_base::env::account::become_owner;
 use k3s_server_base::env::host;
 use k3s_server_base::formatting::{one_line, size, span, to_the_minute, unix};
@@ -13,13 +20,6 @@ use k3s_server_data::recovery::inventory;
 use k3s_server_data::recovery::quarantined::{self, QuarantineDirectory};
 use k3s_server_data::restore::{OtherCopy, other_copies};
 use k3s_server_settings::config::Config;
-use serde_json::{Value as Json, json};
-
-use super::call::CommandContext;
-use super::failure::{CommandFailure, failed};
-use super::options::{AFTER_HELP, ConfigFlags, OutputFormat, TableOrJson};
-use super::prompt::confirm;
-use super::table;
 
 /// List or delete this server's quarantined data
 ///

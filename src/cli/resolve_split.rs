@@ -1,18 +1,18 @@
 //! `k3s-server resolve-split`: ends a split brain, from either side.
 
 use clap::Args;
-use k3s_server_base::env::account::become_owner;
-use k3s_server_base::env::host;
-use k3s_server_base::formatting::{size, span, to_the_minute, unix};
-use k3s_server_cluster::client::block_on;
-use k3s_server_data::restore::UNDO;
-use k3s_server_data::restore::resolve_split::{self, DataToKeep, Resolution, SideSummary};
 
 use super::call::CommandContext;
 use super::failure::{CommandFailure, failed};
 use super::options::{AFTER_HELP, ConfigFlags};
 use super::prompt::confirm_while_connected;
 use crate::cli::call::require_server;
+use k3s_server_base::env::account::become_owner;
+use k3s_server_base::env::host;
+use k3s_server_base::formatting::{size, span, to_the_minute, unix};
+use k3s_server_cluster::client::block_on;
+use k3s_server_data::restore::UNDO;
+use k3s_server_data::restore::resolve_split::{self, DataToKeep, Resolution, SideSummary};
 
 /// End a split brain by replacing the data of one side with the other's
 ///

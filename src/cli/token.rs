@@ -5,6 +5,13 @@ use std::io::{self, IsTerminal as _, Write};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
+
+use super::call::CommandContext;
+use super::failure::CommandFailure;
+use super::notice;
+use super::options::ConfigFlags;
+use super::rollout::{self, WaitFlag};
+use crate::cli::call::require_server;
 use k3s_server_appliance::reconfigure;
 use k3s_server_appliance::workers::access::{Exclusion, TokenRecipient};
 use k3s_server_base::env::host;
@@ -16,13 +23,6 @@ use k3s_server_k3s::K3sPaths;
 use k3s_server_k3s::credentials;
 use k3s_server_k3s::token::rotate::{self, RotateError};
 use k3s_server_settings::config::Config;
-
-use super::call::CommandContext;
-use super::failure::CommandFailure;
-use super::notice;
-use super::options::ConfigFlags;
-use super::rollout::{self, WaitFlag};
-use crate::cli::call::require_server;
 
 const KEPT_FILE_NOTICE: &str = "Backups from now on open only with the given token. Put it into \
     the file that you keep, and keep the old token for older backups.";

@@ -3,6 +3,13 @@
 use std::io::Write;
 
 use clap::Args;
+
+use super::admin::AdminError;
+use super::call::{CommandContext, require_server};
+use super::failure::{CommandFailure, failed};
+use super::options::{AFTER_HELP, ConfigFlags};
+use super::prompt::confirm;
+use super::snapshot::requests::list_all;
 use k3s_server_appliance::rollout::RunningCommand;
 use k3s_server_base::env::host;
 use k3s_server_base::formatting::unix;
@@ -16,13 +23,6 @@ use k3s_server_undelete::{
     self, Cluster, EncryptionKeys, Request, Scope, SourceChoice, UndeleteError, listing, preview,
     search,
 };
-
-use super::admin::AdminError;
-use super::call::{CommandContext, require_server};
-use super::failure::{CommandFailure, failed};
-use super::options::{AFTER_HELP, ConfigFlags};
-use super::prompt::confirm;
-use super::snapshot::requests::list_all;
 
 /// The longest name of a namespace.
 const NAME_BYTES_MAX: usize = 63;

@@ -20,6 +20,10 @@ use std::process::ExitCode;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
 
+use nix::sys::prctl;
+use nix::sys::resource::{Resource, setrlimit};
+use tokio::runtime::Handle;
+
 use k3s_server_appliance::conditions;
 use k3s_server_appliance::feature_client::{FeatureClient, FeatureMessage};
 use k3s_server_base::backoff::Backoff;
@@ -28,12 +32,8 @@ use k3s_server_base::panics;
 use k3s_server_base::task_health::{TaskFailure, TaskFault, TaskHealth};
 use k3s_server_base::timings::Timings;
 use k3s_server_host::telemetry::logging::{self, LogOptions};
-use k3s_server_volumes::daemon::{monitor, postponement};
-use nix::sys::prctl;
-use nix::sys::resource::{Resource, setrlimit};
-use tokio::runtime::Handle;
-
 use k3s_server_undelete::records::recorder;
+use k3s_server_volumes::daemon::{monitor, postponement};
 
 pub(crate) use settings::FeatureSettings;
 

@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
 use k3s_server_appliance::feature_client::Leadership;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::pki::ClientPaths;
-use k3s_server_volumes::daemon::monitor::MonitorSettings;
-use serde::{Deserialize, Serialize};
-
 use k3s_server_undelete::records::recorder::WriteLimit;
+use k3s_server_volumes::daemon::monitor::MonitorSettings;
 
 /// What the tasks need of the daemon's configuration. It has secrets, so it is no argument.
 #[derive(Serialize, Deserialize)]

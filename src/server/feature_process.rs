@@ -15,6 +15,11 @@ use std::process::{Child, Command, ExitStatus};
 use std::time::{Duration, Instant};
 
 use futures_util::StreamExt as _;
+use tokio::io::AsyncWriteExt as _;
+use tokio::net::UnixStream;
+use tokio_util::codec::{FramedRead, LinesCodec};
+
+use crate::features::{self, FeatureSettings, PROCESS_NAME, RECOVERY_TIME};
 use k3s_server_api::etcd::ApiSettings;
 use k3s_server_appliance::boards::ReportRegistry;
 use k3s_server_appliance::feature_client::{FeatureMessage, Leadership, MESSAGE_BYTES_MAX};
@@ -30,11 +35,6 @@ use k3s_server_settings::config::Config;
 use k3s_server_undelete::records::recorder::WriteLimit;
 use k3s_server_volumes::daemon::monitor::{MonitorSettings, StoppedMonitor};
 use k3s_server_volumes::model::secrets::StoreFacts;
-use tokio::io::AsyncWriteExt as _;
-use tokio::net::UnixStream;
-use tokio_util::codec::{FramedRead, LinesCodec};
-
-use crate::features::{self, FeatureSettings, PROCESS_NAME, RECOVERY_TIME};
 
 pub(super) const TASK: &str = "run the feature process";
 

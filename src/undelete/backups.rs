@@ -6,6 +6,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use crate::contents::{Contents, ObjectId, Position, Scope};
+use crate::error::{Result, UndeleteError};
 use k3s_server_base::env::{DiskFile, Open, host};
 use k3s_server_base::fix_steps::Fixable as _;
 use k3s_server_base::formatting::unix;
@@ -25,9 +27,6 @@ use k3s_server_k3s::objects::manifest::Manifest;
 use k3s_server_k3s::objects::secret::{self, SecretError};
 use k3s_server_k3s::token::bootstrap;
 use k3s_server_settings::config::{Config, S3, S3Texts, nearest};
-
-use crate::contents::{Contents, ObjectId, Position, Scope};
-use crate::error::{Result, UndeleteError};
 
 /// The place of one copy of a backup.
 #[derive(Clone, Debug, PartialEq)]

@@ -3,13 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k3s_server_base::fix_steps;
-use k3s_server_base::formatting::one_line;
-use k3s_server_k3s::objects::json::{items, text};
-use k3s_server_k3s::objects::manifest::Manifest;
-use k3s_server_k3s::objects::metadata::ObjectType;
-use k3s_server_k3s::objects::registry;
-use k3s_server_k3s::service::api_client::Detail;
 use serde_json::Value as Json;
 
 use crate::cluster::Cluster;
@@ -17,6 +10,13 @@ use crate::contents::{Contents, ObjectId};
 use crate::error::{Result, UndeleteError};
 use crate::pausing::Installer;
 use crate::undeletion::Undeletion;
+use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::one_line;
+use k3s_server_k3s::objects::json::{items, text};
+use k3s_server_k3s::objects::manifest::Manifest;
+use k3s_server_k3s::objects::metadata::ObjectType;
+use k3s_server_k3s::objects::registry;
+use k3s_server_k3s::service::api_client::Detail;
 
 const API_VERSION: &str = "helm.cattle.io/v1";
 const CONFIGS: &str = "helm.cattle.io/helmchartconfigs";

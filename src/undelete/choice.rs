@@ -2,12 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use k3s_server_base::fix_steps::{self, quoted};
-use k3s_server_base::formatting::one_line;
-use k3s_server_k3s::objects::references;
-use k3s_server_settings::config::nearest;
-use k3s_server_volumes::model::state::VolumeClusterState;
-
 use crate::deletions;
 use crate::differences::{COPY_LABEL, Difference};
 use crate::error::{Result, UndeleteError};
@@ -16,6 +10,11 @@ use crate::preview::selecting_command;
 use crate::records::groups::DeletionGroup;
 use crate::sources::{Candidate, Sources};
 use crate::undeletion::SourceChoice;
+use k3s_server_base::fix_steps::{self, quoted};
+use k3s_server_base::formatting::one_line;
+use k3s_server_k3s::objects::references;
+use k3s_server_settings::config::nearest;
+use k3s_server_volumes::model::state::VolumeClusterState;
 
 /// The number of similar names, and of backups, that an error suggests.
 const SUGGESTIONS_MAX: usize = 3;

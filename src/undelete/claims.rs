@@ -1,5 +1,8 @@
 //! Decides which volume and which data a missing claim gets. Every function is pure.
 
+use serde_json::Value as Json;
+
+use crate::error::{Result, UndeleteError};
 use k3s_server_base::fix_steps;
 use k3s_server_k3s::objects::json::text;
 use k3s_server_k3s::objects::manifest::Manifest;
@@ -8,9 +11,6 @@ use k3s_server_k3s::objects::volume::{POSTPONED, PROVISIONED_BY};
 use k3s_server_volumes::model::state::VolumeClusterState;
 use k3s_server_volumes::rules::jobs;
 use k3s_server_volumes::rules::restore::deleted::{self, Completeness, MissingData};
-use serde_json::Value as Json;
-
-use crate::error::{Result, UndeleteError};
 
 /// A PersistentVolume that exists in the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

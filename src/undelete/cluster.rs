@@ -3,12 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k3s_server_cluster::client::{ClientTarget, block_on};
-use k3s_server_k3s::objects::json::text;
-use k3s_server_k3s::objects::manifest::Manifest;
-use k3s_server_k3s::objects::metadata::ObjectType;
-use k3s_server_k3s::service::api_client::{ApiClient, Collection, Detail};
-use k3s_server_volumes::model::state::VolumeClusterState;
 use serde_json::Value as Json;
 
 use crate::claims::LiveVolume;
@@ -17,6 +11,12 @@ use crate::error::{Result, UndeleteError};
 use crate::keys::EncryptionKeys;
 use crate::plan::{LiveObject, LiveObjects};
 use crate::records::client::Records;
+use k3s_server_cluster::client::{ClientTarget, block_on};
+use k3s_server_k3s::objects::json::text;
+use k3s_server_k3s::objects::manifest::Manifest;
+use k3s_server_k3s::objects::metadata::ObjectType;
+use k3s_server_k3s::service::api_client::{ApiClient, Collection, Detail};
+use k3s_server_volumes::model::state::VolumeClusterState;
 
 /// Returns the type of a PersistentVolume.
 pub(crate) fn volume_type() -> ObjectType {

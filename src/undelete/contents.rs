@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use crate::kinds::{self, Omission};
+use crate::records::format::ObjectRecord;
 use k3s_server_k3s::objects::encryption::SecretKeys;
 use k3s_server_k3s::objects::helm;
 use k3s_server_k3s::objects::manifest::Manifest;
@@ -10,9 +12,6 @@ use k3s_server_k3s::objects::metadata::{ObjectType, Owner};
 use k3s_server_k3s::objects::registry::{self, RegistryKey};
 use k3s_server_k3s::objects::schema::PersistentVolume;
 use k3s_server_k3s::objects::selector::LabelSelector;
-
-use crate::kinds::{self, Omission};
-use crate::records::format::ObjectRecord;
 
 /// The size of the objects that stay in memory. The others are read from the backup again.
 pub(crate) const KEPT_BYTES_MAX: usize = 4 << 20;

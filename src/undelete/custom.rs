@@ -7,17 +7,17 @@
 
 use std::collections::BTreeMap;
 
-use k3s_server_k3s::objects::definition::SERVED_VERSION;
-use k3s_server_k3s::objects::json::{items, text};
-use k3s_server_k3s::objects::manifest::Manifest;
-use k3s_server_k3s::objects::metadata::ObjectType;
-use k3s_server_k3s::service::api_client::{ApiError, Collection, Detail};
 use serde_json::{Value as Json, json};
 
 use crate::cluster::Cluster;
 use crate::contents::{MANAGER, ObjectId, StoredObject};
 use crate::error::Result;
 use crate::failures::Failure;
+use k3s_server_k3s::objects::definition::SERVED_VERSION;
+use k3s_server_k3s::objects::json::{items, text};
+use k3s_server_k3s::objects::manifest::Manifest;
+use k3s_server_k3s::objects::metadata::ObjectType;
+use k3s_server_k3s::service::api_client::{ApiError, Collection, Detail};
 
 /// The result of the attempt to create an object.
 pub(crate) enum Creation {

@@ -2,18 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k3s_server_k3s::objects::encryption::SecretKeys;
-use k3s_server_k3s::objects::helm;
-use k3s_server_k3s::objects::manifest::Manifest;
-use k3s_server_k3s::objects::references::refers_to;
-use k3s_server_k3s::objects::registry::{self, RegistryKey};
-
 use crate::contents::{Contents, Relation, Scope};
 use crate::error::Result;
 use crate::kinds::{self, Omission};
 use crate::records::client::{DeletionIndex, Records};
 use crate::records::format::{Deletion, ObjectRecord};
 use crate::records::groups::DeletionGroup;
+use k3s_server_k3s::objects::encryption::SecretKeys;
+use k3s_server_k3s::objects::helm;
+use k3s_server_k3s::objects::manifest::Manifest;
+use k3s_server_k3s::objects::references::refers_to;
+use k3s_server_k3s::objects::registry::{self, RegistryKey};
 
 /// The resources whose objects have a template for pods.
 const WORKLOADS: [&str; 4] = ["deployments", "statefulsets", "daemonsets", "cronjobs"];

@@ -2,18 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k3s_server_base::fix_steps::quoted;
-use k3s_server_k3s::objects::manifest::Manifest;
-use k3s_server_k3s::objects::references::{first_claim, refers_to};
-use k3s_server_volumes::model::state::VolumeClusterState;
-use k3s_server_volumes::rules::restore::deleted::{self, Completeness, EarlierData};
-
 use crate::claims;
 use crate::cluster::Cluster;
 use crate::contents::{Contents, ObjectId};
 use crate::error::Result;
 use crate::pausing::{self, Installer};
 use crate::plan::{LiveObjects, ObjectPlan, Stage, release_revision};
+use k3s_server_base::fix_steps::quoted;
+use k3s_server_k3s::objects::manifest::Manifest;
+use k3s_server_k3s::objects::references::{first_claim, refers_to};
+use k3s_server_volumes::model::state::VolumeClusterState;
+use k3s_server_volumes::rules::restore::deleted::{self, Completeness, EarlierData};
 
 /// The annotation of a recreated claim that names the earlier volume whose data `--replace` has
 /// given it. The history of the data does not show which of several earlier volumes was chosen.

@@ -4,13 +4,13 @@
 use std::collections::BTreeSet;
 
 use http::StatusCode;
-use k3s_server_k3s::objects::manifest::{Allocation, Manifest};
-use k3s_server_k3s::service::api_client::ApiError;
 use serde_json::{Value as Json, json};
 
 use crate::claims::ClaimPlan;
 use crate::contents::{MANAGER, REPLACING_MANAGER};
 use crate::pausing;
+use k3s_server_k3s::objects::manifest::{Allocation, Manifest};
+use k3s_server_k3s::service::api_client::ApiError;
 
 /// Removes what would tie a new object to others that are gone, and pauses one from which a
 /// controller would upgrade the app. A claim needs its plan.

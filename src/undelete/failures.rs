@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use http::StatusCode;
-use k3s_server_base::formatting::one_line;
 
 use crate::contents::{Contents, ObjectId};
 use crate::plan::Stage;
+use k3s_server_base::formatting::one_line;
 
 /// The number of failed objects, and of pods that are not ready, that are named.
 pub(crate) const NAMED_MAX: usize = 50;

@@ -3,6 +3,15 @@
 use std::collections::BTreeSet;
 use std::io::Write;
 
+use crate::contents::Scope;
+use crate::copies::{DeletedCopies, volumes_of_deleted_claims};
+use crate::deletions::RecordReader;
+use crate::error::{Result, UndeleteError};
+use crate::keys::EncryptionKeys;
+use crate::preview::{count, describe_group, when};
+use crate::records::client::Records;
+use crate::records::format::{self, Deletion};
+use crate::records::groups::DeletionGroup;
 use k3s_server_base::formatting::one_line;
 use k3s_server_base::proto::etcdserverpb::RequestOp;
 use k3s_server_base::wrap::hanging;
@@ -13,16 +22,6 @@ use k3s_server_volumes::model::state::VolumeClusterState;
 use k3s_server_volumes::operator::{Operator, ServerAccess};
 use k3s_server_volumes::rules::restore::command::RestoreCommand;
 use k3s_server_volumes::rules::trial;
-
-use crate::contents::Scope;
-use crate::copies::{DeletedCopies, volumes_of_deleted_claims};
-use crate::deletions::RecordReader;
-use crate::error::{Result, UndeleteError};
-use crate::keys::EncryptionKeys;
-use crate::preview::{count, describe_group, when};
-use crate::records::client::Records;
-use crate::records::format::{self, Deletion};
-use crate::records::groups::DeletionGroup;
 
 /// The number of deletions that the preview names.
 const NAMED_MAX: usize = 50;

@@ -2,19 +2,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k3s_server_appliance::conditions::VolumeOverview;
-use k3s_server_base::fix_steps::quoted;
-use k3s_server_base::formatting::one_line;
-use k3s_server_base::wrap::hanging;
-use k3s_server_cluster::client::ClientTarget;
-use k3s_server_k3s::objects::registry::RegistryKey;
-
 use crate::deletions::apps_elsewhere;
 use crate::error::Result;
 use crate::kinds;
 use crate::preview::{describe_group, selecting_command, when};
 use crate::records::client::{DeletionIndex, Records};
 use crate::records::groups::{DeletionGroup, least_repeated};
+use k3s_server_appliance::conditions::VolumeOverview;
+use k3s_server_base::fix_steps::quoted;
+use k3s_server_base::formatting::one_line;
+use k3s_server_base::wrap::hanging;
+use k3s_server_cluster::client::ClientTarget;
+use k3s_server_k3s::objects::registry::RegistryKey;
 
 /// The number of deletions that the listing shows: of apps, and of other objects.
 const APPS_MAX: usize = 50;

@@ -3,10 +3,6 @@
 use std::collections::BTreeSet;
 use std::io::Write;
 
-use k3s_server_base::fix_steps;
-use k3s_server_base::formatting::one_line;
-use k3s_server_k3s::service::api_client::Detail;
-
 use crate::charts;
 use crate::claims::ClaimPlan;
 use crate::cluster::Cluster;
@@ -18,6 +14,9 @@ use crate::pausing::{Installer, PausedObject};
 use crate::pods::{self, READY_TIMEOUT};
 use crate::preview::{self, count};
 use crate::undeletion::Undeletion;
+use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::one_line;
+use k3s_server_k3s::service::api_client::Detail;
 
 /// The number of commands for single objects in one fix.
 const COMMANDS_MAX: usize = 10;

@@ -2,16 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k3s_server_k3s::objects::helm::{self, ReleaseRevision};
-use k3s_server_k3s::objects::json::text;
-use k3s_server_k3s::objects::metadata::Metadata;
-use k3s_server_k3s::objects::references::refers_to;
 use serde_json::Value as Json;
 
 use crate::contents::{
     Contents, MANAGER, ObjectId, REPLACING_MANAGER, Relation, Scope, StoredObject,
 };
 use crate::kinds::Omission;
+use k3s_server_k3s::objects::helm::{self, ReleaseRevision};
+use k3s_server_k3s::objects::json::text;
+use k3s_server_k3s::objects::metadata::Metadata;
+use k3s_server_k3s::objects::references::refers_to;
 
 /// The state of an object that exists in the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

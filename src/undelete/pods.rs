@@ -4,6 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use serde_json::{Value as Json, json};
+
+use crate::cluster::Cluster;
+use crate::contents::{Contents, ObjectId};
+use crate::error::Result;
+use crate::failures::{Failure, Failures, NAMED_MAX};
 use k3s_server_base::timings::Timings;
 use k3s_server_base::wrap::hanging;
 use k3s_server_k3s::objects::app::AppPod;
@@ -11,12 +17,6 @@ use k3s_server_k3s::objects::json::{self, items, text};
 use k3s_server_k3s::objects::manifest::Manifest;
 use k3s_server_k3s::objects::metadata::ObjectType;
 use k3s_server_k3s::service::api_client::Detail;
-use serde_json::{Value as Json, json};
-
-use crate::cluster::Cluster;
-use crate::contents::{Contents, ObjectId};
-use crate::error::Result;
-use crate::failures::{Failure, Failures, NAMED_MAX};
 
 /// The time for which the command waits until the pods are ready.
 pub(crate) const READY_TIMEOUT: Duration = Duration::from_mins(2);

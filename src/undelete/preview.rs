@@ -1,12 +1,5 @@
 //! Words what `undelete` is about to do. Every function is pure.
 
-use k3s_server_base::fix_steps::quoted;
-use k3s_server_base::formatting::{one_line, size, span, to_the_minute};
-use k3s_server_base::wrap::hanging;
-use k3s_server_k3s::objects::registry::RegistryKey;
-use k3s_server_volumes::rules::choice::Candidate;
-use k3s_server_volumes::rules::restore::deleted::{Completeness, EarlierData, MissingData};
-
 use crate::claims::{ClaimPlan, CopyPlan, VolumeStep};
 use crate::contents::ObjectId;
 use crate::differences::{Difference, RecreatedClaim};
@@ -14,6 +7,12 @@ use crate::kinds::Omission;
 use crate::pausing::Installer;
 use crate::records::groups::{DeletionGroup, least_repeated};
 use crate::undeletion::{Source, Undeletion};
+use k3s_server_base::fix_steps::quoted;
+use k3s_server_base::formatting::{one_line, size, span, to_the_minute};
+use k3s_server_base::wrap::hanging;
+use k3s_server_k3s::objects::registry::RegistryKey;
+use k3s_server_volumes::rules::choice::Candidate;
+use k3s_server_volumes::rules::restore::deleted::{Completeness, EarlierData, MissingData};
 
 /// The number of names of one kind that are listed for the objects that come back, and for others.
 const NAMES_MAX: usize = 50;

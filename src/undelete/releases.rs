@@ -6,15 +6,14 @@
 
 use std::collections::BTreeSet;
 
-use k3s_server_k3s::objects::helm;
-use k3s_server_k3s::objects::manifest::Manifest;
-use k3s_server_k3s::objects::registry;
-use k3s_server_k3s::service::api_client::Detail;
-
 use crate::cluster::{Cluster, secret_type};
 use crate::contents::{Contents, Position, Relation, Scope};
 use crate::error::{Result, UndeleteError};
 use crate::plan::{ObjectPlan, ReleaseStatus, latest_revision, release_revision};
+use k3s_server_k3s::objects::helm;
+use k3s_server_k3s::objects::manifest::Manifest;
+use k3s_server_k3s::objects::registry;
+use k3s_server_k3s::service::api_client::Detail;
 
 /// Gives the contents a deployed revision of each release whose objects were deleted. An existing
 /// Secret stays as it is, and gets a successor, as with `helm rollback`.

@@ -11,13 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 
 use http::StatusCode;
-use k3s_server_cluster::client::block_on;
-use k3s_server_k3s::objects::json::{labels, text};
-use k3s_server_k3s::objects::manifest::Manifest;
-use k3s_server_k3s::objects::metadata::{Metadata, ObjectType};
-use k3s_server_k3s::service::api_client::Detail;
-use k3s_server_volumes::operator::{Operator, ServerAccess};
-use k3s_server_volumes::rules::restore::command::RestoreCommand;
 use serde_json::{Value as Json, json};
 
 use crate::backups::LazyBackups;
@@ -30,6 +23,13 @@ use crate::outcome::print;
 use crate::plan::LiveObject;
 use crate::pods::{self, READY_TIMEOUT, poll};
 use crate::undeletion::Undeletion;
+use k3s_server_cluster::client::block_on;
+use k3s_server_k3s::objects::json::{labels, text};
+use k3s_server_k3s::objects::manifest::Manifest;
+use k3s_server_k3s::objects::metadata::{Metadata, ObjectType};
+use k3s_server_k3s::service::api_client::Detail;
+use k3s_server_volumes::operator::{Operator, ServerAccess};
+use k3s_server_volumes::rules::restore::command::RestoreCommand;
 
 /// The part of a Secret's name that the name of its copy keeps. A name may have 253 characters.
 const COPIED_NAME_BYTES: usize = 220;

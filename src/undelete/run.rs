@@ -6,14 +6,6 @@ use std::io::Write;
 use std::time::Duration;
 
 use http::StatusCode;
-use k3s_server_base::fix_steps;
-use k3s_server_cluster::client::block_on;
-use k3s_server_k3s::objects::manifest::{Allocation, Manifest};
-use k3s_server_k3s::objects::metadata::ObjectType;
-use k3s_server_k3s::service::api_client::{ApiError, Collection, Detail};
-use k3s_server_volumes::model::records::DirectoryState;
-use k3s_server_volumes::operator::{Operator, ServerAccess};
-use k3s_server_volumes::rules::restore::command::RestoreCommand;
 
 use crate::backups::LazyBackups;
 use crate::claims::{ClaimPlan, VolumeStep};
@@ -29,6 +21,14 @@ use crate::pods::{self, poll};
 use crate::preview::count;
 use crate::replace::Replacement;
 use crate::undeletion::{Source, Undeletion};
+use k3s_server_base::fix_steps;
+use k3s_server_cluster::client::block_on;
+use k3s_server_k3s::objects::manifest::{Allocation, Manifest};
+use k3s_server_k3s::objects::metadata::ObjectType;
+use k3s_server_k3s::service::api_client::{ApiError, Collection, Detail};
+use k3s_server_volumes::model::records::DirectoryState;
+use k3s_server_volumes::operator::{Operator, ServerAccess};
+use k3s_server_volumes::rules::restore::command::RestoreCommand;
 
 /// The time for which the command waits until a claim is bound, until a new definition is served,
 /// and until a webhook responds whose pod is ready.

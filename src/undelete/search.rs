@@ -4,12 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use k3s_server_k3s::objects::references::refers_to;
-use k3s_server_k3s::objects::registry::{self, RegistryKey};
-use k3s_server_k3s::service::api_client::Detail;
-use k3s_server_volumes::model::state::VolumeClusterState;
-use k3s_server_volumes::rules::restore::deleted::EarlierData;
-
 use crate::backups::LazyBackups;
 use crate::charts;
 use crate::claims::{ClaimPlan, LiveVolume, MissingClaim};
@@ -24,6 +18,11 @@ use crate::records::groups::DeletionGroup;
 use crate::sources::{Candidate, Sources};
 use crate::terminating;
 use crate::undeletion::{Request, Source, SourceChoice, Undeletion};
+use k3s_server_k3s::objects::references::refers_to;
+use k3s_server_k3s::objects::registry::{self, RegistryKey};
+use k3s_server_k3s::service::api_client::Detail;
+use k3s_server_volumes::model::state::VolumeClusterState;
+use k3s_server_volumes::rules::restore::deleted::EarlierData;
 
 /// The time within which the provisioner normally deletes a volume.
 const DELETION_TIMEOUT: Duration = Duration::from_mins(1);

@@ -2,8 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use k3s_server_volumes::model::state::VolumeClusterState;
-
 use crate::backups::{Backup, LazyBackups};
 use crate::cluster::Cluster;
 use crate::contents::{Contents, Relation};
@@ -15,6 +13,7 @@ use crate::records::client::DeletionIndex;
 use crate::records::groups::DeletionGroup;
 use crate::releases;
 use crate::undeletion::{Request, Source};
+use k3s_server_volumes::model::state::VolumeClusterState;
 
 /// The number of backups that are searched for what the records lack.
 const SUPPLEMENTS_MAX: usize = 10;

@@ -3,19 +3,18 @@
 
 use std::collections::BTreeSet;
 
-use k3s_server_base::fix_steps::{self, quoted};
-use k3s_server_k3s::objects::json::text;
-use k3s_server_k3s::objects::metadata::Metadata;
-use k3s_server_k3s::objects::references::refers_to;
-use k3s_server_k3s::objects::registry;
-use k3s_server_k3s::service::api_client::Detail;
-
 use crate::claims::LiveVolume;
 use crate::cluster::{Cluster, claim_type, volume_type};
 use crate::contents::ObjectId;
 use crate::error::{Result, UndeleteError};
 use crate::pods;
 use crate::sources::Candidate;
+use k3s_server_base::fix_steps::{self, quoted};
+use k3s_server_k3s::objects::json::text;
+use k3s_server_k3s::objects::metadata::Metadata;
+use k3s_server_k3s::objects::references::refers_to;
+use k3s_server_k3s::objects::registry;
+use k3s_server_k3s::service::api_client::Detail;
 
 /// Fails if any claim is being deleted, because that is the latest deletion in the namespace.
 pub(crate) fn check_all_claims(cluster: &mut Cluster) -> Result<()> {

@@ -6,15 +6,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use expect_test::expect;
 use http::StatusCode;
-use k3s_server_appliance::conditions::{VolumeCopy, VolumeOverview};
-use k3s_server_k3s::objects::encryption::SecretKeys;
-use k3s_server_k3s::objects::manifest::{Allocation, Manifest};
-use k3s_server_k3s::objects::schema::{PersistentVolume, PersistentVolumeClaim, Pod, SecretObject};
-use k3s_server_k3s::objects::{Object as _, registry, stored};
-use k3s_server_k3s::service::api_client::ApiError;
-use k3s_server_volumes::model::records::{BackupTarget, Generation, VolumeRecord};
-use k3s_server_volumes::model::state::{ClaimFacts, Volume, VolumeClusterState};
-use k3s_server_volumes::rules::restore::deleted::{Completeness, EarlierData};
 use serde_json::{Value as Json, json};
 
 use super::claims::{ClaimPlan, LiveVolume, MissingClaim, VolumeStep};
@@ -27,6 +18,15 @@ use super::records::client::DeletionIndex;
 use super::records::format::Deletion;
 use super::records::groups::{DeletionGroup, ROUTINE_MIN, least_repeated};
 use super::{choice, edits, listing, pods};
+use k3s_server_appliance::conditions::{VolumeCopy, VolumeOverview};
+use k3s_server_k3s::objects::encryption::SecretKeys;
+use k3s_server_k3s::objects::manifest::{Allocation, Manifest};
+use k3s_server_k3s::objects::schema::{PersistentVolume, PersistentVolumeClaim, Pod, SecretObject};
+use k3s_server_k3s::objects::{Object as _, registry, stored};
+use k3s_server_k3s::service::api_client::ApiError;
+use k3s_server_volumes::model::records::{BackupTarget, Generation, VolumeRecord};
+use k3s_server_volumes::model::state::{ClaimFacts, Volume, VolumeClusterState};
+use k3s_server_volumes::rules::restore::deleted::{Completeness, EarlierData};
 
 /// A LoadBalancer with the address 10.43.0.80, and the node ports 30080, 30443 and 30090.
 const SERVICE: &[u8] = include_bytes!("stored/service.pb");

@@ -2,15 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use k3s_server_base::fix_steps::quoted;
-use k3s_server_k3s::objects::registry;
-
 use crate::backups::Backup;
 use crate::claims::ClaimPlan;
 use crate::contents::{Contents, ObjectId, Scope};
 use crate::differences::{Difference, Differences};
 use crate::plan::ObjectPlan;
 use crate::records::groups::DeletionGroup;
+use k3s_server_base::fix_steps::quoted;
+use k3s_server_k3s::objects::registry;
 
 /// The source that the operator has asked for.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -3,9 +3,6 @@
 #[path = "../../tests/released/samples.rs"]
 mod samples;
 
-use k3s_server_appliance::boards::ReportSection;
-use k3s_server_appliance::boards::record::ClusterRecord;
-use k3s_server_cluster::token::Token;
 use samples::{CA_KEY, assert_has_sample, assert_kept, assert_record_kept, assert_section_kept};
 
 use crate::model::failure::VolumeFailureKind;
@@ -14,6 +11,9 @@ use crate::model::records::{
     RestoreStage, SurveyRequest, VolumeAction, VolumeRecord,
 };
 use crate::model::secrets::{ClusterKey, SealedKeyring, StoreFacts};
+use k3s_server_appliance::boards::ReportSection;
+use k3s_server_appliance::boards::record::ClusterRecord;
+use k3s_server_cluster::token::Token;
 
 #[test]
 fn records_and_report_section_keep_their_values() {

@@ -2,9 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use k3s_server_base::proto::mvccpb::KeyValue;
-use k3s_server_k3s::objects::schema::*;
-use k3s_server_k3s::objects::{self, Object};
 use prost::Message;
 
 use crate::model::annotations::{BACKUP, EXCLUDE, PAUSE};
@@ -14,6 +11,9 @@ use crate::model::state::{NO_NODE, Volume, VolumeClusterState, VolumeHost};
 use crate::rules::policy::{self, DueChange, PolicyChange};
 use crate::rules::schedule;
 use crate::rules::{apps, report};
+use k3s_server_base::proto::mvccpb::KeyValue;
+use k3s_server_k3s::objects::schema::*;
+use k3s_server_k3s::objects::{self, Object};
 
 pub const HOSTNAME: &str = "kubernetes.io/hostname";
 const SLOT: &str = "home.example/slot";

@@ -3,7 +3,6 @@
 //!
 //! The policy is from a datastore of 0.3.0. The other values have the fields of their releases.
 
-use k3s_server_base::proto::mvccpb::KeyValue;
 use serde_json::{Value, json};
 
 use crate::model::failure::VolumeFailureKind;
@@ -14,6 +13,7 @@ use crate::model::secrets::{ClusterKey, Keyring};
 use crate::model::state::VolumeClusterState;
 use crate::rules::{schedule, survey};
 use crate::tests;
+use k3s_server_base::proto::mvccpb::KeyValue;
 
 const POLICY: &str = include_str!("../../tests/released/0.3.0-volume-policy.json");
 const PASSWORD: &str = "b20bc58d7e55a6417f75b276236ba7957dc4b5d3ef4220023fda0d98d9f9a873";

@@ -2,12 +2,6 @@
 
 use std::time::Duration;
 
-use k3s_server_appliance::conditions::Severity;
-use k3s_server_base::proto::etcdserverpb::TxnRequest;
-use k3s_server_base::proto::etcdserverpb::request_op::Request;
-use k3s_server_base::proto::mvccpb::KeyValue;
-use k3s_server_k3s::objects::schema::{NodeObject, ObjectCondition, Taint};
-
 use crate::model::failure::{VolumeFailure, VolumeFailureKind};
 use crate::model::generations::{self, BASE_TAG, ResticSnapshot, StoredGeneration};
 use crate::model::pods::ClaimUser;
@@ -22,6 +16,11 @@ use crate::rules::carry_over::RememberedVolumes;
 use crate::rules::restore::advice::VolumeRestore;
 use crate::rules::restore::command::{self, GenerationChoice, RestoreCommand};
 use crate::rules::{jobs, old_copies, report, retention, schedule, survey};
+use k3s_server_appliance::conditions::Severity;
+use k3s_server_base::proto::etcdserverpb::TxnRequest;
+use k3s_server_base::proto::etcdserverpb::request_op::Request;
+use k3s_server_base::proto::mvccpb::KeyValue;
+use k3s_server_k3s::objects::schema::{NodeObject, ObjectCondition, Taint};
 
 const NOW: i64 = 1_800_000_000;
 const HOUR: i64 = 3_600;

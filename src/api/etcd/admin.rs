@@ -155,7 +155,7 @@ fn broken_link(broken: &raft::BrokenLink, status: &raft::Status, clock: &dyn Clo
     BrokenLink {
         what: broken.link.describe(status),
         remedy: broken.link.fix().to_owned(),
-        last_seen: last_seen.map_or(0, seconds),
+        last_seen: last_seen.map_or(0, unix),
     }
 }
 

@@ -2,12 +2,11 @@
 
 use std::time::Instant;
 
-use k3s_server_base::formatting::span;
-
 use super::overview::HealthOverview;
 use super::servers::BoardOverview;
 use crate::boards::own_pause::OwnPause;
 use crate::boards::silence::WORKER_UNRESPONSIVE;
+use k3s_server_base::formatting::span;
 
 /// Describes a pause of the server `name`.
 pub(super) fn sentence(name: &str, pause: OwnPause) -> String {

@@ -1,9 +1,5 @@
 //! Sample servers, counters and conditions for tests.
 
-use k3s_server_base::metrics::{Histogram, MICROS};
-use k3s_server_base::types::NodeId;
-use k3s_server_raft::Member;
-
 use super::condition::{Condition, Kind, Severity};
 use super::history::{CardHistory, CardUsage};
 use super::sections::{BoardMeasurements, ConditionsSection, IoCounters};
@@ -11,6 +7,9 @@ use super::tracker::Finding;
 use crate::boards::ReportedBoard;
 use crate::boards::differences::Difference;
 use crate::rollout::{PlannedStep, Rollout, RolloutAction, RolloutState, RolloutView, StepStage};
+use k3s_server_base::metrics::{Histogram, MICROS};
+use k3s_server_base::types::NodeId;
+use k3s_server_raft::Member;
 
 /// The wall-clock time used in tests, in Unix seconds.
 pub(crate) const WALL: i64 = 1_800_000_000;

@@ -6,18 +6,6 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use k3s_server_base::env::threads::blocking;
-use k3s_server_base::proto::etcdserverpb::AlarmType;
-use k3s_server_base::proto::node::{BackupFile, Reset};
-use k3s_server_base::task_health;
-use k3s_server_base::timings::Timings;
-use k3s_server_base::types::Damage;
-use k3s_server_cluster::start_check::PeerRecords;
-use k3s_server_k3s::node_sync::decoded::DecodedObjects;
-use k3s_server_raft::Node;
-use k3s_server_settings::config::Config;
-use k3s_server_store::apply;
-use k3s_server_store::mvcc::StoreError;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
@@ -32,6 +20,18 @@ use crate::boards::probe::{self, VolumeDirectories};
 use crate::boards::{api_address, record};
 use crate::cluster_address;
 use crate::rollout::RolloutView;
+use k3s_server_base::env::threads::blocking;
+use k3s_server_base::proto::etcdserverpb::AlarmType;
+use k3s_server_base::proto::node::{BackupFile, Reset};
+use k3s_server_base::task_health;
+use k3s_server_base::timings::Timings;
+use k3s_server_base::types::Damage;
+use k3s_server_cluster::start_check::PeerRecords;
+use k3s_server_k3s::node_sync::decoded::DecodedObjects;
+use k3s_server_raft::Node;
+use k3s_server_settings::config::Config;
+use k3s_server_store::apply;
+use k3s_server_store::mvcc::StoreError;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -65,7 +65,7 @@ pub struct IoCheckInputs {
 
 /// The results of the latest I/O checks.
 #[derive(Clone, Debug, Default)]
-pub(super) struct SlowFacts {
+pub(crate) struct SlowFacts {
     pub(super) alarms: Vec<AlarmType>,
     pub(super) quota: Option<QuotaUsage>,
     pub(super) joins: RecentJoins,

@@ -6,12 +6,11 @@
 
 use std::collections::BTreeSet;
 
-use k3s_server_base::formatting::one_line;
-use k3s_server_base::proto::node::BackupFile;
-
 use super::sections::{BackupSummary, BoardMeasurements};
 use super::servers::BoardOverview;
 use crate::boards::ReportedBoard;
+use k3s_server_base::formatting::one_line;
+use k3s_server_base::proto::node::BackupFile;
 
 /// The backups in the last report of every server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -3,16 +3,16 @@
 
 use std::collections::BTreeSet;
 
-use k3s_server_base::formatting::one_line;
-use k3s_server_base::proto::node::{NodeRecord, Reset};
-use k3s_server_base::types::NodeId;
-use k3s_server_cluster::client::ClientTarget;
-use k3s_server_cluster::split_brain::left_behind;
 use serde::{Deserialize, Serialize};
 
 use super::overview::HealthOverview;
 use super::sections::MissingServers;
 use crate::boards::record::{self, ClusterRecord, RecordError};
+use k3s_server_base::formatting::one_line;
+use k3s_server_base::proto::node::{NodeRecord, Reset};
+use k3s_server_base::types::NodeId;
+use k3s_server_cluster::client::ClientTarget;
+use k3s_server_cluster::split_brain::left_behind;
 
 /// The ids of the missing servers that the operator has removed with `member remove`.
 #[derive(Debug, Default, Serialize, Deserialize)]

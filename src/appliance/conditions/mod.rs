@@ -73,9 +73,8 @@ pub use tracker::{Finding, limit_per_kind};
 pub use volumes::{CardCopies, VolumeCopy, VolumeOverview, VolumeReport};
 pub use workloads::{check_workloads, withdraw_workloads};
 
-use k3s_server_base::formatting;
-
 use crate::boards::ReportedBoard;
+use k3s_server_base::formatting;
 
 /// Returns the active conditions according to these reports, for notifications.
 ///

@@ -5,15 +5,6 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use k3s_server_base::env::Clock;
-use k3s_server_base::formatting::unix;
-use k3s_server_base::proto::node::Order;
-use k3s_server_base::types::NodeId;
-use k3s_server_cluster::split_brain::splits::Split;
-use k3s_server_cluster::start_check::LackOfSpace;
-use k3s_server_cluster::status::Outage;
-use k3s_server_raft::Member;
-
 use super::checks::{cluster_checks, resets};
 use super::history::{CardHistory, CardUsage, UsageGraph};
 use super::login_message::LoginMessage;
@@ -23,6 +14,14 @@ use super::sections::ConditionsSection;
 use super::servers::own_name;
 use super::tracker::{Finding, FindingTracker};
 use crate::boards::{ReportedBoard, silence};
+use k3s_server_base::env::Clock;
+use k3s_server_base::formatting::unix;
+use k3s_server_base::proto::node::Order;
+use k3s_server_base::types::NodeId;
+use k3s_server_cluster::split_brain::splits::Split;
+use k3s_server_cluster::start_check::LackOfSpace;
+use k3s_server_cluster::status::Outage;
+use k3s_server_raft::Member;
 
 /// The number of recent events that are kept.
 const EVENTS_MAX: usize = 20;

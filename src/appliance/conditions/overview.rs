@@ -3,9 +3,6 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use k3s_server_base::timings::Timings;
-use k3s_server_raft::majority;
-
 use super::checks::cluster_feature_checks::ClusterOverview;
 use super::checks::pods::PodList;
 use super::checks::task_checks::TaskConditions;
@@ -17,6 +14,8 @@ use super::servers::{self, BoardOverview};
 use super::tracker::Finding;
 use super::volumes::{CardCopies, VolumeOverview, VolumeReport};
 use crate::boards::{K3sState, ReportedBoard};
+use k3s_server_base::timings::Timings;
+use k3s_server_raft::majority;
 
 /// The conditions that are expected on the node that a rollout is currently working on.
 const EXPECTED_DURING_ROLLOUT: [Kind; 8] = [

@@ -2,12 +2,11 @@
 
 use std::time::Instant;
 
-use k3s_server_base::formatting::{one_line, size};
-
 use super::checks::cluster_feature_checks::ClusterOverview;
 use super::condition::{Condition, Kind, Severity};
 use super::overview::HealthOverview;
 use super::servers::BoardOverview;
+use k3s_server_base::formatting::{one_line, size};
 
 /// A change in the cluster that this server observed.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,13 +1,13 @@
 //! The report sections in which a server sends its measurements and conditions to the other
 //! servers. Fields may be added; a missing field takes its default value.
 
-use k3s_server_base::formatting::one_line;
-use k3s_server_base::proto::node::BackupFile;
 use serde::{Deserialize, Serialize};
 
 use super::checks::pods::PodList;
 use super::condition::Condition;
 use crate::boards::ReportSection;
+use k3s_server_base::formatting::one_line;
+use k3s_server_base::proto::node::BackupFile;
 
 /// A server's measurements of its own hardware, refreshed a few times a minute.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

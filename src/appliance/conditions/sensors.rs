@@ -4,6 +4,10 @@
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
+use nix::sys::statvfs::statvfs;
+
+use super::sections::{BackupSummary, BoardMeasurements, IoCounters};
+use crate::boards::faults;
 use k3s_server_base::env::host;
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::formatting::{one_line, unix};
@@ -12,10 +16,6 @@ use k3s_server_base::metrics::backups;
 use k3s_server_base::run_dir;
 use k3s_server_host::undervoltage::PowerSupply;
 use k3s_server_raft::Node;
-use nix::sys::statvfs::statvfs;
-
-use super::sections::{BackupSummary, BoardMeasurements, IoCounters};
-use crate::boards::faults;
 
 /// The kernel's block statistics use this sector size, regardless of the device.
 const SECTOR_BYTES: u64 = 512;

@@ -3,18 +3,17 @@
 use std::net::Ipv4Addr;
 use std::time::{Duration, Instant};
 
-use k3s_server_base::fix_steps;
-use k3s_server_base::formatting::one_line;
-use k3s_server_base::types::NodeId;
-use k3s_server_cluster::status::Outage;
-use k3s_server_raft::majority;
-
 use super::condition::{Kind, Severity};
 use super::sections::BoardMeasurements;
 use super::tracker::Finding;
 use crate::boards::card_failure::CardFailure;
 use crate::boards::silence::UNREACHABLE;
 use crate::boards::{K3sHealth, ReportedBoard};
+use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::one_line;
+use k3s_server_base::types::NodeId;
+use k3s_server_cluster::status::Outage;
+use k3s_server_raft::majority;
 
 /// The state of one server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -4,13 +4,12 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
+use super::checks::quota::{GrowthTracker, QuotaUsage};
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::formatting::one_line;
 use k3s_server_raft::Node;
 use k3s_server_settings::config::{Config, Quota};
 use k3s_server_store::mvcc::{KeyRange, ReadTxn, StoreError, StoreView as _};
-
-use super::checks::quota::{GrowthTracker, QuotaUsage};
 
 /// The time after which the kinds are measured again, unless the size changes earlier.
 const SCAN_INTERVAL: Duration = Duration::from_hours(1);

@@ -4,14 +4,6 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use k3s_server_base::events::{fields, trouble};
-use k3s_server_base::formatting::{one_line, unix};
-use k3s_server_base::metrics::backups;
-use k3s_server_base::task_health;
-use k3s_server_base::timings::Timings;
-use k3s_server_cluster::pki::clock_is_unset;
-use k3s_server_cluster::status::{self, Outage};
-
 use super::after_pause;
 use super::checks::setup_checks;
 use super::checks::{
@@ -29,6 +21,13 @@ use crate::boards::own_pause::OwnPause;
 use crate::boards::silence::WORKER_UNRESPONSIVE;
 use crate::boards::{K3sHealth, ReportedBoard};
 use crate::rollout::RolloutView;
+use k3s_server_base::events::{fields, trouble};
+use k3s_server_base::formatting::{one_line, unix};
+use k3s_server_base::metrics::backups;
+use k3s_server_base::task_health;
+use k3s_server_base::timings::Timings;
+use k3s_server_cluster::pki::clock_is_unset;
+use k3s_server_cluster::status::{self, Outage};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 

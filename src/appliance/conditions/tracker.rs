@@ -120,7 +120,7 @@ struct FindingKey {
 
 /// The findings that are still present, each with its start time.
 #[derive(Debug, Default)]
-pub(super) struct FindingTracker(BTreeMap<FindingKey, OpenFinding>);
+pub(crate) struct FindingTracker(BTreeMap<FindingKey, OpenFinding>);
 
 impl FindingTracker {
     /// Returns the first finding of this kind from the previous update.

@@ -1,10 +1,10 @@
 //! The state of the volumes' backups, as the package `k3s-server-volumes` publishes it.
 
-use k3s_server_base::formatting::{size, span};
 use serde::{Deserialize, Serialize};
 
 use super::condition::Condition;
 use crate::boards::ReportSection;
+use k3s_server_base::formatting::{size, span};
 
 /// The newest generation of a volume on one target.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,10 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use k3s_server_base::env::host;
-use k3s_server_base::task_health;
-use k3s_server_base::timings::Timings;
-use k3s_server_k3s::objects::view::ReadError;
 use serde::{Deserialize, Serialize};
 
 use super::checks::apps::AppWatch;
@@ -15,6 +11,10 @@ use crate::boards::{ReportSection, ReportedBoard};
 use crate::feature_client::{FeatureClient, Leadership};
 use crate::rollout::RolloutView;
 use crate::rollout::apps::AppReport;
+use k3s_server_base::env::host;
+use k3s_server_base::task_health;
+use k3s_server_base::timings::Timings;
+use k3s_server_k3s::objects::view::ReadError;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 

@@ -1,10 +1,10 @@
 //! The section of the page that shows the newest known backup, and this server's own files.
 
-use k3s_server_base::formatting::size;
 use maud::{Html, html};
 
 use super::text::{ago, code, words};
 use crate::conditions::{HealthOverview, OwnBackups};
+use k3s_server_base::formatting::size;
 
 /// Renders the section of the server `name`.
 pub(super) fn section(

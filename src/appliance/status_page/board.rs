@@ -1,12 +1,12 @@
 //! Renders one server's panel on the status page.
 
-use k3s_server_base::formatting::{size, span};
 use maud::{Html, html};
 
 use super::graph;
 use super::text::words;
 use crate::conditions::{BoardMeasurements, BoardOverview, HealthOverview, UsageGraph};
 use crate::rollout::board::certificates::day;
+use k3s_server_base::formatting::{size, span};
 
 /// The placeholder for a value that the server does not report.
 const UNKNOWN: &str = "–";

@@ -1,10 +1,10 @@
 //! Draws a card's history as two small bar graphs. Each draws dark bars in front of light ones, so
 //! that they can be distinguished without colour, and has a caption with the figures.
 
-use k3s_server_base::formatting::{micros, size};
 use maud::{Html, html};
 
 use crate::conditions::{CardUsage, UsageGraph};
+use k3s_server_base::formatting::{micros, size};
 
 /// The height of a graph in SVG units. The width is the number of bars.
 const HEIGHT: u64 = 100;

@@ -1,14 +1,14 @@
 //! Renders the top of the status page: the headline, and the one that replaces it when the page is
 //! old.
 
-use k3s_server_base::formatting::one_line;
-use k3s_server_base::systemd::StartupPhase;
-use k3s_server_base::systemd::phase::PhaseReport;
 use maud::{Html, html};
 
 use super::severity::SeverityStyle;
 use super::text::{fix, prose, words};
 use crate::conditions::{BoardOverview, HealthOverview};
+use k3s_server_base::formatting::one_line;
+use k3s_server_base::systemd::StartupPhase;
+use k3s_server_base::systemd::phase::PhaseReport;
 
 /// The most lines of a fix that are shown during a start, which bounds the size of the page.
 const FIX_LINES_MAX: usize = 10;

@@ -3,12 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use k3s_server_base::formatting::one_line;
-use k3s_server_base::proto::node::BackupFile;
-use k3s_server_base::systemd::StartupPhase;
-use k3s_server_base::systemd::phase::PhaseReport;
-use k3s_server_base::testkit::ManualClock;
-
 use super::view::{self, PageContent, SCRIPT};
 use crate::boards::ReportedBoard;
 use crate::boards::silence::UNREACHABLE;
@@ -17,6 +11,11 @@ use crate::conditions::{
     BackupSummary, BoardMeasurements, ConditionMonitor, HealthOverview, Kind, OwnBackups, Severity,
 };
 use crate::rollout::RolloutState;
+use k3s_server_base::formatting::one_line;
+use k3s_server_base::proto::node::BackupFile;
+use k3s_server_base::systemd::StartupPhase;
+use k3s_server_base::systemd::phase::PhaseReport;
+use k3s_server_base::testkit::ManualClock;
 
 /// Returns the content of a page that has no links, and whose server has not listed its backups.
 fn content<'a>(name: &'a str, monitor: &ConditionMonitor) -> PageContent<'a> {

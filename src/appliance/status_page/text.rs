@@ -3,7 +3,6 @@
 use maud::{Html, html};
 
 use k3s_server_base::fix_steps;
-
 use k3s_server_base::formatting::{span, to_the_minute};
 
 /// Renders text that a browser breaks at a hyphen only if the word is wider than a line. A name or

@@ -4,8 +4,6 @@
 //! The script matches the elements of two versions of the page by their `id` or `data-key`. An
 //! element needs one if a sibling with the same tag may appear or disappear before it.
 
-use k3s_server_base::formatting::{one_line, to_the_minute};
-use k3s_server_base::systemd::phase::PhaseReport;
 use maud::{DOCTYPE, Html, html};
 
 use super::board::board;
@@ -16,6 +14,8 @@ use super::{backups, conditions, volumes};
 use crate::conditions::{ClusterOverview, HealthOverview, MonitorSnapshot, OwnBackups};
 use crate::rollout::Rollout;
 use crate::rollout::board::certificates::day;
+use k3s_server_base::formatting::{one_line, to_the_minute};
+use k3s_server_base::systemd::phase::PhaseReport;
 
 const STYLE: &str = include_str!("style.css");
 pub(super) const SCRIPT: &str = include_str!("update.js");

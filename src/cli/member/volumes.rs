@@ -3,6 +3,7 @@
 
 use std::io::{self, Write};
 
+use crate::cli::admin::AdminError;
 use k3s_server_base::formatting::one_line;
 use k3s_server_base::types::NodeId;
 use k3s_server_cluster::client::ClientTarget;
@@ -11,8 +12,6 @@ use k3s_server_volumes::model::state::{Volume, VolumeClusterState};
 use k3s_server_volumes::operator::{Operator, ServerAccess};
 use k3s_server_volumes::rules::restore::advice;
 use k3s_server_volumes::rules::{apps, schedule};
-
-use crate::cli::admin::AdminError;
 
 /// The volumes that are backed up from a member's board.
 #[derive(Default)]

@@ -9,6 +9,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
+use serde_json::{Value as Json, json};
+
+use crate::cli::admin::AdminError;
+use crate::cli::options::OutputFormat;
 use k3s_server_base::env::host;
 use k3s_server_base::formatting::one_line;
 use k3s_server_base::proto::etcdserverpb as pb;
@@ -22,10 +26,6 @@ use k3s_server_base::types::ClusterId;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_data::backup::lost_cluster;
 use k3s_server_settings::config::{Config, S3Texts};
-use serde_json::{Value as Json, json};
-
-use crate::cli::admin::AdminError;
-use crate::cli::options::OutputFormat;
 
 /// The timeout for a backup request. A large datastore on a slow SD card takes minutes, because log
 /// writes have priority.

@@ -1,5 +1,10 @@
 //! The lines of `status` about backups: the newest known one, and this server's own files.
 
+use serde_json::{Value as Json, json};
+use tokio::sync::watch;
+
+use super::summary::age;
+use super::{DISK_TIMEOUT, line};
 use k3s_server_appliance::conditions::{
     BackupSummary, HealthOverview, KnownBackups, NewestBackup, OwnBackups,
 };
@@ -12,11 +17,6 @@ use k3s_server_base::types::ClusterId;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_data::backup::{BackupListing, OfflineDirectory};
 use k3s_server_settings::config::Config;
-use serde_json::{Value as Json, json};
-use tokio::sync::watch;
-
-use super::summary::age;
-use super::{DISK_TIMEOUT, line};
 
 /// The label of the line with this server's own files.
 pub(super) const OWN_LABEL: &str = "own backups";

@@ -20,6 +20,15 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::Args;
+use serde_json::{Value as Json, json};
+
+use self::server::{broken_links, running, server_json};
+use self::summary::{Summary, labelled};
+use super::admin::AdminError;
+use super::call::CommandContext;
+use super::failure::{CommandFailure, Exit};
+use super::member::{self, ClusterMembers};
+use super::options::{OutputFormat, TableOrJson, TargetFlags};
 use k3s_server_appliance::boards::{self, silence};
 use k3s_server_appliance::conditions::{HealthOverview, Kind, OwnBackups, of_local_probe};
 use k3s_server_appliance::rollout::{RolloutBoard, RolloutView};
@@ -48,15 +57,6 @@ use k3s_server_k3s::{BoardRole, K3sPaths};
 use k3s_server_settings::config::{Config, FIRST_STEPS};
 use k3s_server_undelete::listing;
 use k3s_server_undelete::records::client::DeletionIndex;
-use serde_json::{Value as Json, json};
-
-use self::server::{broken_links, running, server_json};
-use self::summary::{Summary, labelled};
-use super::admin::AdminError;
-use super::call::CommandContext;
-use super::failure::{CommandFailure, Exit};
-use super::member::{self, ClusterMembers};
-use super::options::{OutputFormat, TableOrJson, TargetFlags};
 
 const DISK_TIMEOUT: Duration = Duration::from_secs(5);
 const OVERVIEW_TIMEOUT: Duration = Duration::from_secs(10);

@@ -3,6 +3,11 @@
 use std::cmp::Reverse;
 use std::io::{self, Write};
 
+use serde_json::{Value as Json, json};
+
+use super::conditions;
+use crate::cli::member::{self, ClusterMembers};
+use crate::cli::table;
 use k3s_server_appliance::conditions::{
     BoardOverview, CardCopies, ClusterOverview, HealthOverview,
 };
@@ -13,11 +18,6 @@ use k3s_server_base::wrap::hanging;
 use k3s_server_k3s::node_sync::volumes::{self, LocalVolume};
 use k3s_server_undelete::listing;
 use k3s_server_undelete::records::client::DeletionIndex;
-use serde_json::{Value as Json, json};
-
-use super::conditions;
-use crate::cli::member::{self, ClusterMembers};
-use crate::cli::table;
 
 /// The most volumes without a copy that are named.
 const NAMED_VOLUMES_MAX: usize = 10;

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use k3s_server_base::formatting::{micros, size, to_the_minute};
-use k3s_server_base::proto::node::ServerStatus;
-use k3s_server_base::types::{ClusterId, NodeId};
 use serde_json::{Value as Json, json};
 
 use super::line;
+use k3s_server_base::formatting::{micros, size, to_the_minute};
+use k3s_server_base::proto::node::ServerStatus;
+use k3s_server_base::types::{ClusterId, NodeId};
 
 /// Formats the status that a running server reports, with the lines about its backups.
 pub(super) fn running(status: &ServerStatus, backups: &str) -> String {

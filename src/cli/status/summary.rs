@@ -1,6 +1,9 @@
 //! The default output of `status` on a server that is serving: the headline, a row for each board,
 //! a line for each subject, and the conditions. A healthy cluster fits in 15 lines.
 
+use super::conditions;
+use super::overview::{CopyCoverage, failing_pods};
+use crate::cli::columns;
 use k3s_server_appliance::boards::K3sState;
 use k3s_server_appliance::conditions::{BoardOverview, HealthOverview, Kind, VolumeOverview};
 use k3s_server_appliance::rollout::RolloutBoard;
@@ -9,10 +12,6 @@ use k3s_server_base::wrap::hanging;
 use k3s_server_k3s::node_sync::volumes::LocalVolume;
 use k3s_server_undelete::listing;
 use k3s_server_undelete::records::client::DeletionIndex;
-
-use super::conditions;
-use super::overview::{CopyCoverage, failing_pods};
-use crate::cli::columns;
 
 /// The lines of a terminal of 24 that remain beside the command and the next prompt.
 const SCREEN_LINES: usize = 22;

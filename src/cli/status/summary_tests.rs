@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use expect_test::expect;
+
+use super::summary::Summary;
 use k3s_server_appliance::boards::{K3sHealth, K3sState};
 use k3s_server_appliance::conditions::{
     BoardMeasurements, BoardOverview, Condition, Finding, HealthOverview, Kind, Severity,
@@ -11,8 +13,6 @@ use k3s_server_appliance::conditions::{
 use k3s_server_appliance::rollout::{BoardState, RolloutBoard};
 use k3s_server_k3s::node_sync::volumes::LocalVolume;
 use k3s_server_undelete::records::client::DeletionIndex;
-
-use super::summary::Summary;
 
 const NOW: i64 = 1_800_000_000;
 

@@ -4,6 +4,12 @@ use std::io::{self, Write};
 use std::path::PathBuf;
 
 use clap::Args;
+use serde_json::json;
+
+use super::generation::parse_choice;
+use crate::cli::call::CommandContext;
+use crate::cli::failure::{CommandFailure, failed};
+use crate::cli::options::{OutputFormat, TargetFlags, TextOrJson};
 use k3s_server_base::fix_steps::quoted_path;
 use k3s_server_base::formatting::{one_line, size, to_the_minute};
 use k3s_server_cluster::client::block_on;
@@ -11,12 +17,6 @@ use k3s_server_volumes::board::instant::ListedNode;
 use k3s_server_volumes::board::{CopyReader, FoundPath};
 use k3s_server_volumes::rules::restore::command::GenerationChoice;
 use k3s_server_volumes::rules::restore::search::{FileQuery, VolumePath};
-use serde_json::json;
-
-use super::generation::parse_choice;
-use crate::cli::call::CommandContext;
-use crate::cli::failure::{CommandFailure, failed};
-use crate::cli::options::{OutputFormat, TargetFlags, TextOrJson};
 
 #[derive(Args)]
 struct QueryArgs {

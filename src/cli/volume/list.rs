@@ -4,6 +4,11 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 
+use serde_json::{Value as Json, json};
+
+use crate::cli::failure::CommandFailure;
+use crate::cli::options::OutputFormat;
+use crate::cli::{columns, table};
 use k3s_server_appliance::conditions::{
     CardCopies, ConditionGroup, VolumeCopy, VolumeOverview, VolumeReport,
 };
@@ -16,11 +21,6 @@ use k3s_server_volumes::rules::choice::{self, Choice, LiveDirectory};
 use k3s_server_volumes::rules::restore::advice::VolumeRestore;
 use k3s_server_volumes::rules::restore::command::{self, RestoreCommand};
 use k3s_server_volumes::rules::{old_copies, policy, report};
-use serde_json::{Value as Json, json};
-
-use crate::cli::failure::CommandFailure;
-use crate::cli::options::OutputFormat;
-use crate::cli::{columns, table};
 
 /// The most claims whose old copies are named.
 const OLD_COPIES_MAX: usize = 5;

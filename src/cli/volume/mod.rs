@@ -10,6 +10,12 @@ use std::path::{Path, PathBuf};
 
 use clap::{ArgGroup, Args, Subcommand};
 use jiff::{Span, SpanRelativeTo};
+
+use self::generation::parse_choice;
+use super::call::CommandContext;
+use super::failure::{CommandFailure, failed};
+use super::options::{OutputFormat, TargetFlags, TextOrJson};
+use super::prompt;
 use k3s_server_appliance::rollout::RunningCommand;
 use k3s_server_base::fix_steps;
 use k3s_server_base::formatting::one_line;
@@ -24,12 +30,6 @@ use k3s_server_volumes::rules::policy::{self, KeptGenerations, PolicyChange};
 use k3s_server_volumes::rules::restore::command::{GenerationChoice, RestoreCommand};
 use k3s_server_volumes::rules::{password, retention, trial};
 use k3s_server_volumes::{board, store};
-
-use self::generation::parse_choice;
-use super::call::CommandContext;
-use super::failure::{CommandFailure, failed};
-use super::options::{OutputFormat, TargetFlags, TextOrJson};
-use super::prompt;
 
 /// Back up and restore the apps' local-path volumes
 #[derive(Subcommand)]

@@ -19,10 +19,9 @@ use std::time::{Duration, SystemTime};
 use rustls::pki_types::UnixTime;
 use rustls::time_provider::TimeProvider;
 
-use k3s_server_base::env::Clock;
-use k3s_server_base::formatting::unix;
-
 use super::Names;
+use k3s_server_base::env::Clock;
+use k3s_server_base::formatting;
 
 const DAY: i64 = 24 * 60 * 60;
 
@@ -62,12 +61,12 @@ const _: () = {
 
 /// Returns the Unix time for certificate checks: the wall clock, but never before this release.
 pub fn certificate_time(wall: SystemTime) -> i64 {
-    unix(wall).max(RELEASED)
+    formatting::unix(wall).max(RELEASED)
 }
 
 /// Returns whether the wall clock is before the release date, and so certainly wrong.
 pub fn clock_is_unset(wall: SystemTime) -> bool {
-    unix(wall) < RELEASED
+    formatting::unix(wall) < RELEASED
 }
 
 /// Returns whether the wall clock, which should show `expected`, was stepped in either direction.

@@ -7,13 +7,13 @@
 use std::io::{self, Write};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use k3s_server_cluster::token::Password;
 use zip::write::{SimpleFileOptions, StreamWriter};
 use zip::{CompressionMethod, ZipWriter};
 
 use super::name::ZIP;
 use crate::etcd_file::encryption::{self, EncryptingWriter};
 use crate::etcd_file::label::BackupStamp;
+use k3s_server_cluster::token::Password;
 
 /// The size of a snapshot from which its archives use Zip64. That is needed from 4 GiB, and the
 /// layers add to the size.

@@ -6,14 +6,13 @@ use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
+use super::name;
+use super::retention::Deletable;
+use crate::etcd_file::label::BackupLabel;
 use k3s_server_base::announce;
 use k3s_server_base::events::{EventId, fields};
 use k3s_server_base::proto::node::BackupFile;
 use k3s_server_base::types::ClusterId;
-
-use super::name;
-use super::retention::Deletable;
-use crate::etcd_file::label::BackupLabel;
 use k3s_server_base::types::unix_seconds;
 
 /// One file or S3 object in a listing.

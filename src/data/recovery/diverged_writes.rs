@@ -15,6 +15,8 @@
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
+use super::quarantined::{self, QuarantineDirectory};
+use super::replayed;
 use k3s_server_base::env::{Env, small_file};
 use k3s_server_base::layout::STATE;
 use k3s_server_base::proto::mvccpb::event::EventType;
@@ -23,9 +25,6 @@ use k3s_server_base::types::{ClusterId, Revision};
 use k3s_server_cluster::split_brain::sides;
 use k3s_server_store::apply;
 use k3s_server_store::mvcc::{ReadTxn, Store, StoreError};
-
-use super::quarantined::{self, QuarantineDirectory};
-use super::replayed;
 
 /// The name of the report in the quarantine directory. It has one line for each write.
 pub const REPORT: &str = "only-here.txt";

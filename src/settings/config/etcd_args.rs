@@ -10,13 +10,12 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use k3s_server_base::limits;
-
 use super::key::ValueKind;
 use super::kinds::{self, ParseProblem};
 use super::layer::ConfigItem;
 use super::problem::{Problem, ProblemKind, Problems};
 use super::suggest;
+use k3s_server_base::limits;
 
 /// The size limit of the datastore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

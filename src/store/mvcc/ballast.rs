@@ -40,11 +40,10 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
+use super::{Store, backend};
 use k3s_server_base::env::{Env, Open};
 use k3s_server_base::limits;
 use k3s_server_base::types::LogId;
-
-use super::{Store, backend};
 
 /// The interval between checks of free space. A check needs no I/O, and whatever clients write in
 /// between must fit in the space that remains when puts are stopped.

@@ -3,17 +3,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k3s_server_base::proto::etcdserverpb::RequestOp;
-use k3s_server_k3s::objects::manifest::Manifest;
-use k3s_server_k3s::objects::references::refers_to;
-use k3s_server_k3s::objects::registry::{self, RegistryKey};
-use k3s_server_k3s::objects::view::ReadError;
 use prost::Message as _;
 
 use super::format::{self, Deletion, ObjectRecord, owner_tag, release_tag};
 use super::groups::PAUSE_MAX;
 use super::history::DeletedObject;
 use crate::kinds;
+use k3s_server_base::proto::etcdserverpb::RequestOp;
+use k3s_server_k3s::objects::manifest::Manifest;
+use k3s_server_k3s::objects::references::refers_to;
+use k3s_server_k3s::objects::registry::{self, RegistryKey};
+use k3s_server_k3s::objects::view::ReadError;
 
 /// The space that all records may take together, unless the quota is small.
 const LIMIT_BYTES: u64 = 32 << 20;

@@ -2,10 +2,9 @@
 
 use std::collections::VecDeque;
 
-use k3s_server_k3s::objects::registry::{self, RegistryKey};
-
 use super::format::{Cursor, REQUEST_KEY};
 use crate::kinds;
+use k3s_server_k3s::objects::registry::{self, RegistryKey};
 
 /// The length at which the queue takes no further response. The server keeps the later deletions in
 /// its history.

@@ -3,6 +3,13 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use prost::Message as _;
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use super::format::{self, Cursor, Deletion, INDEX_PREFIX, ObjectRecord, REQUEST_KEY};
+use super::groups::DeletionGroup;
+use crate::error::{Result, UndeleteError};
 use k3s_server_appliance::boards::record;
 use k3s_server_base::proto::etcdserverpb::kv_client::KvClient;
 use k3s_server_base::proto::etcdserverpb::{
@@ -11,13 +18,6 @@ use k3s_server_base::proto::etcdserverpb::{
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_k3s::objects;
-use prost::Message as _;
-use tonic::transport::Channel;
-use tonic::{Code, Status};
-
-use super::format::{self, Cursor, Deletion, INDEX_PREFIX, ObjectRecord, REQUEST_KEY};
-use super::groups::DeletionGroup;
-use crate::error::{Result, UndeleteError};
 
 /// The time for which a command waits until the latest deletions are recorded.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(45);

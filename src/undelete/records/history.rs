@@ -1,16 +1,16 @@
 //! Reads the deleted objects that are worth a record from the datastore's history.
 
 use bytes::Bytes;
+
+use super::backlog::{Backlog, DeletedKey};
+use super::format::{Cursor, ObjectRecord, REQUEST_KEY};
+use crate::kinds;
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_k3s::objects::encryption::is_encrypted;
 use k3s_server_k3s::objects::helm::{self, ReleaseRevision};
 use k3s_server_k3s::objects::manifest::Manifest;
 use k3s_server_k3s::objects::registry::{self, RegistryKey};
 use k3s_server_k3s::objects::view::{DatastoreView, KeySpan, ReadError};
-
-use super::backlog::{Backlog, DeletedKey};
-use super::format::{Cursor, ObjectRecord, REQUEST_KEY};
-use crate::kinds;
 
 /// The memory of the objects after which one step reads no further one.
 const STEP_BYTES: usize = 1 << 20;

@@ -4,6 +4,10 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use tonic::Code;
+
+use super::assignment::{self, Now};
+use super::steps::{self, Recorder, ServerState, Step};
 use k3s_server_appliance::boards::record;
 use k3s_server_appliance::feature_client::{FeatureClient, KeyWatch, Leadership};
 use k3s_server_base::env::{Clock, host};
@@ -13,10 +17,6 @@ use k3s_server_base::proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
 use k3s_server_k3s::objects::view::ReadError;
-use tonic::Code;
-
-use super::assignment::{self, Now};
-use super::steps::{self, Recorder, ServerState, Step};
 
 pub use super::write_limit::WriteLimit;
 

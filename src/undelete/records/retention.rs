@@ -10,12 +10,11 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use k3s_server_k3s::objects::references::{first_claim, refers_to};
-use k3s_server_k3s::objects::view::ReadError;
-
 use super::assignment::{Lookup, Now};
 use super::format::Deletion;
 use super::groups::{DeletionGroup, PAUSE_MAX, ROUTINE_MIN};
+use k3s_server_k3s::objects::references::{first_claim, refers_to};
+use k3s_server_k3s::objects::view::ReadError;
 
 /// The seconds for which a deletion is kept.
 pub(super) const KEPT_FOR: i64 = 30 * 86_400;

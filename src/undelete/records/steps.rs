@@ -7,13 +7,6 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use k3s_server_appliance::boards::record;
-use k3s_server_base::proto::etcdserverpb::TxnRequest;
-use k3s_server_base::timings::Timings;
-use k3s_server_k3s::objects::view::{DatastoreView, KeySpan, ReadError};
-use k3s_server_k3s::objects::{self, registry};
-use k3s_server_volumes::model::records::{RECORD_PREFIX, VolumeRecord};
-use k3s_server_volumes::rules::new_volumes;
 
 use super::assignment::{self, Assignment, Lookup, Now, SUMMARY_BYTES};
 use super::backlog::Backlog;
@@ -21,6 +14,13 @@ use super::format::{self, Cursor, Deletion, INDEX_PREFIX};
 use super::history::{self, Batch, DeletedObject};
 use super::retention;
 use super::write_limit::WriteLimit;
+use k3s_server_appliance::boards::record;
+use k3s_server_base::proto::etcdserverpb::TxnRequest;
+use k3s_server_base::timings::Timings;
+use k3s_server_k3s::objects::view::{DatastoreView, KeySpan, ReadError};
+use k3s_server_k3s::objects::{self, registry};
+use k3s_server_volumes::model::records::{RECORD_PREFIX, VolumeRecord};
+use k3s_server_volumes::rules::new_volumes;
 
 /// The time for which a follower leaves a deletion to the leader.
 const FOLLOWER_DELAY: Duration = Duration::from_secs(10);

@@ -8,6 +8,15 @@ use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use prost::Message as _;
+use serde_json::{Value as Json, json};
+use tempfile::TempDir;
+
+use super::assignment::{self, Now};
+use super::format::{self, Deletion, INDEX_PREFIX, ObjectRecord};
+use super::groups::DeletionGroup;
+use super::steps::{Recorder, ServerState, Step};
+use super::write_limit::WriteLimit;
 use k3s_server_appliance::boards::record;
 use k3s_server_base::env::host;
 use k3s_server_base::proto::etcdserverpb::TxnRequest;
@@ -20,15 +29,6 @@ use k3s_server_store::mvcc::{DrainOn, KeyRange, RevisionPosition, Store, StoreOp
 use k3s_server_volumes::model::records::{
     BackupTarget, DELETION_CURSOR_KEY, Generation, RECORD_PREFIX, VolumeRecord,
 };
-use prost::Message as _;
-use serde_json::{Value as Json, json};
-use tempfile::TempDir;
-
-use super::assignment::{self, Now};
-use super::format::{self, Deletion, INDEX_PREFIX, ObjectRecord};
-use super::groups::DeletionGroup;
-use super::steps::{Recorder, ServerState, Step};
-use super::write_limit::WriteLimit;
 
 const MINUTE: u64 = 60;
 const HOUR: u64 = 3_600;

@@ -15,8 +15,6 @@ use std::time::SystemTime;
 
 use jiff::Timestamp;
 use jiff::civil::DateTime;
-use k3s_server_base::env::{host, small_file};
-use k3s_server_cluster::client::block_on;
 use serde::{Deserialize, Serialize};
 
 use super::location;
@@ -24,6 +22,8 @@ use crate::model::failure::{Context as _, Result};
 use crate::model::history;
 use crate::model::protocol::VolumeJob;
 use crate::model::records::REPLACED;
+use k3s_server_base::env::{host, small_file};
+use k3s_server_cluster::client::block_on;
 
 /// The start of the names of the agent's own entries, beside a volume and inside a mount point.
 pub(super) const OWN_PREFIX: &str = ".k3s-server";

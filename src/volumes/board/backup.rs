@@ -4,8 +4,6 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
 
-use k3s_server_base::formatting::size;
-
 use super::ancestry::{self, Ancestry};
 use super::client::JobLink;
 use super::copy::{self, Copied, VolumeCopy};
@@ -19,6 +17,7 @@ use crate::model::history;
 use crate::model::protocol::{BackupOccasion, BackupTask, JobResult, SessionRequest, VolumeJob};
 use crate::model::records::Generation;
 use crate::rules::new_volumes;
+use k3s_server_base::formatting::size;
 
 /// Every so many backups, one of [`CHECK_PARTS`] parts of the repository is read and verified: all
 /// of it in a week, at the default interval. restic would otherwise keep referring to damaged data.

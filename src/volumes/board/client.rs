@@ -15,15 +15,6 @@ use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
-use k3s_server_appliance::boards::volume_jobs::{
-    AgentRequest, UnreachableStores, unreachable_store_fix,
-};
-use k3s_server_base::env::host;
-use k3s_server_base::limits::{HOST_TIMEOUT, PEER_TIMEOUT};
-use k3s_server_cluster::access::REPOSITORY_PATH;
-use k3s_server_cluster::pki::{self, CertificateClock, CertificateIdentity, CertificateRole};
-use k3s_server_cluster::token::AuthorityHash;
-use k3s_server_host::http_client::{self, TrustedCertificates};
 use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, ClientConnection};
 use serde::Serialize;
@@ -35,6 +26,15 @@ use crate::model::protocol::{
     JobResult, LAST_FAILURE, RepositorySession, RequestProgress, SessionRequest, VolumeJob,
     store_address,
 };
+use k3s_server_appliance::boards::volume_jobs::{
+    AgentRequest, UnreachableStores, unreachable_store_fix,
+};
+use k3s_server_base::env::host;
+use k3s_server_base::limits::{HOST_TIMEOUT, PEER_TIMEOUT};
+use k3s_server_cluster::access::REPOSITORY_PATH;
+use k3s_server_cluster::pki::{self, CertificateClock, CertificateIdentity, CertificateRole};
+use k3s_server_cluster::token::AuthorityHash;
+use k3s_server_host::http_client::{self, TrustedCertificates};
 
 const CALL_TIMEOUT: Duration = Duration::from_mins(1);
 

@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use k3s_server_base::formatting::size;
 use serde::Deserialize;
 
 use super::ancestry;
@@ -18,6 +17,7 @@ use crate::model::generations::{self, BASE_TAG, ResticSnapshot};
 use crate::model::protocol::{BackupTask, SessionRequest};
 use crate::model::snapshot_paths::VOLUME;
 use crate::rules::retention::DeletableSnapshots;
+use k3s_server_base::formatting::size;
 
 /// The passes of one attempt. A pass is repeated if what changed meanwhile cannot be staged. The
 /// next one reads only that, so less changes.

@@ -13,7 +13,6 @@ use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use k3s_server_base::formatting::size;
 use rustix::fs::{CWD, RenameFlags};
 
 use super::fetch::{self, RESERVE_PERCENT};
@@ -22,6 +21,7 @@ use crate::board::instant::{self, FreeSpace};
 use crate::model::failure::{Context as _, Result, VolumeFailure};
 use crate::model::snapshot_paths::VOLUME;
 use crate::rules::restore::search::VolumePath;
+use k3s_server_base::formatting::size;
 
 /// The name of the subdirectory. No copy has such a name at its top.
 const STAGING: &str = ".k3s-server.partial";

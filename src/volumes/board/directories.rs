@@ -8,9 +8,6 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::SystemTime;
 
-use k3s_server_base::formatting::unix;
-use k3s_server_base::limits::nearly_full_below;
-use k3s_server_k3s::storage::disks;
 use sha2::{Digest as _, Sha256};
 
 use super::ancestry::{self, Ancestry, OWN_PREFIX};
@@ -21,6 +18,9 @@ use crate::model::history;
 use crate::model::protocol::VolumeJob;
 use crate::model::records::{DirectoryState, VolumeDirectory};
 use crate::rules::survey::DIRECTORIES_MAX;
+use k3s_server_base::formatting::unix;
+use k3s_server_base::limits::nearly_full_below;
+use k3s_server_k3s::storage::disks;
 
 /// The facts about all files of a directory.
 pub(super) struct Measurement {

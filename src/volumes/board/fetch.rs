@@ -6,8 +6,6 @@ use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use k3s_server_base::formatting::size;
-
 use super::client::JobLink;
 use super::restic::{Restic, RestoredSnapshot};
 use super::{omissions, sandbox};
@@ -16,6 +14,7 @@ use crate::model::failure::{Context as _, Result, VolumeFailure};
 use crate::model::generations::{ResticSnapshot, StoredGeneration};
 use crate::model::records::Generation;
 use crate::model::snapshot_paths::VOLUME;
+use k3s_server_base::formatting::size;
 
 /// The share of a file system that a restore leaves free. The kubelet evicts pods at 5 to 10 %.
 pub(super) const RESERVE_PERCENT: u64 = 10;

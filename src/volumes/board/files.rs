@@ -7,11 +7,6 @@ use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 
-use k3s_server_appliance::boards;
-use k3s_server_appliance::boards::volume_jobs::{AgentRequest, UnreachableStores};
-use k3s_server_base::env::host;
-use k3s_server_cluster::client::ClientTarget;
-
 use super::client::{JobLink, StoreClient};
 use super::destination::Destination;
 use super::open_generation::OpenGeneration;
@@ -25,6 +20,10 @@ use crate::model::secrets;
 use crate::model::state::VolumeClusterState;
 use crate::rules::choice::{Candidate, Source};
 use crate::rules::restore::search::FileQuery;
+use k3s_server_appliance::boards;
+use k3s_server_appliance::boards::volume_jobs::{AgentRequest, UnreachableStores};
+use k3s_server_base::env::host;
+use k3s_server_cluster::client::ClientTarget;
 
 /// The cluster's copies, as the server that runs the command can read them.
 pub struct CopyReader {

@@ -2,10 +2,6 @@
 
 use std::collections::BTreeSet;
 
-use k3s_server_base::announce;
-use k3s_server_base::events::EventId;
-use k3s_server_base::formatting::to_the_minute;
-
 use super::client::JobLink;
 use super::restic::Restic;
 use super::survey;
@@ -15,6 +11,9 @@ use crate::model::protocol::{
     JobResult, PruningStep, PruningTask, SessionRequest, UNUSED_PERCENT_MAX,
 };
 use crate::rules::retention::DeletableSnapshots;
+use k3s_server_base::announce;
+use k3s_server_base::events::EventId;
+use k3s_server_base::formatting::to_the_minute;
 
 /// Does a step, and returns its result with the generations that the repository has afterwards.
 pub(super) fn run(link: &JobLink<'_>, task: &PruningTask) -> JobResult {

@@ -8,13 +8,13 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Component, Path, PathBuf};
 use std::sync::OnceLock;
 
-use k3s_server_base::fix_steps;
-use k3s_server_base::layout::{BACKUPS, DAMAGED_LOG, FORMER, LOG, QUARANTINE, RESTORING, TLS};
-use k3s_server_k3s::storage::disks;
 use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags};
 
 use crate::model::failure::{Result, VolumeFailure};
 use crate::model::protocol::VolumeJob;
+use k3s_server_base::fix_steps;
+use k3s_server_base::layout::{BACKUPS, DAMAGED_LOG, FORMER, LOG, QUARANTINE, RESTORING, TLS};
+use k3s_server_k3s::storage::disks;
 
 /// The directories that hold the system, its keys, or the copies. None is inside a volume.
 const PROTECTED: [&str; 21] = [

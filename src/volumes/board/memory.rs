@@ -5,10 +5,9 @@
 
 use std::path::Path;
 
+use crate::model::failure::{Context as _, Result, VolumeFailureKind};
 use k3s_server_base::formatting::size;
 use k3s_server_k3s::pod_memory;
-
-use crate::model::failure::{Context as _, Result, VolumeFailureKind};
 
 /// The memory that the agent leaves available. It covers what the apps can take between two checks.
 const AVAILABLE_MIN: u64 = 64 << 20;

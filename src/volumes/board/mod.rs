@@ -38,14 +38,13 @@ pub(crate) use needed_space::required_space;
 use std::fs::File;
 use std::path::Path;
 
-use k3s_server_appliance::boards::volume_jobs::{AgentRequest, UnreachableStores};
-use k3s_server_base::announce;
-use k3s_server_base::events::EventId;
-
 use self::client::{JobLink, StoreClient};
 use self::directories::Inspection;
 use crate::model::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
 use crate::model::protocol::{JobResult, VolumeJob, VolumeTask};
+use k3s_server_appliance::boards::volume_jobs::{AgentRequest, UnreachableStores};
+use k3s_server_base::announce;
+use k3s_server_base::events::EventId;
 
 /// Takes the daemon's request from its runtime directory, and does this board's jobs. `scratch` is
 /// a private directory in memory.

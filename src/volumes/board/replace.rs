@@ -8,7 +8,6 @@ use std::fs::{self, DirBuilder, File, FileTimes};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, chown};
 use std::path::{Path, PathBuf};
 
-use k3s_server_base::hardware;
 use rustix::fs::{CWD, RenameFlags};
 
 use super::ancestry::{self, Ancestry, Exchange, OWN_PREFIX};
@@ -20,6 +19,7 @@ use crate::model::failure::{Context as _, Result};
 use crate::model::protocol::VolumeJob;
 use crate::model::records::REPLACED;
 use crate::rules::retention::ForgottenDirectory;
+use k3s_server_base::hardware;
 
 /// Returns the directory in which a restore is prepared. It is on the volume's file system.
 pub(super) fn staging(job: &VolumeJob) -> PathBuf {

@@ -9,8 +9,6 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use k3s_server_base::formatting::to_the_minute;
-
 use super::ancestry::{self, Ancestry};
 use super::client::JobLink;
 use super::directories::Inspection;
@@ -23,6 +21,7 @@ use crate::model::protocol::{JobResult, SessionRequest, VolumeJob, VolumeTask};
 use crate::model::records::{Generation, RestoreOrder};
 use crate::model::snapshot_paths::VOLUME;
 use crate::model::{generations, history};
+use k3s_server_base::formatting::to_the_minute;
 
 /// The state of one volume's restore.
 enum Prepared {

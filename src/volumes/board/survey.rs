@@ -4,9 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use k3s_server_base::announce;
-use k3s_server_base::events::EventId;
-
 use super::client::{JobLink, StoreClient};
 use super::directories::Inspection;
 use super::restic::Restic;
@@ -19,6 +16,8 @@ use crate::model::protocol::{
 };
 use crate::rules::retention::{DeletableSnapshots, ForgottenDirectory};
 use crate::rules::survey::needs_report;
+use k3s_server_base::announce;
+use k3s_server_base::events::EventId;
 
 /// Returns what a record stores about a repository with these snapshots.
 pub(super) fn content(snapshots: &[ResticSnapshot]) -> RepositoryContent {

@@ -15,20 +15,6 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use k3s_server_appliance::boards::ReportedBoard;
-use k3s_server_appliance::boards::record::RevisedRecord;
-use k3s_server_appliance::boards::volume_jobs::VolumeJobs;
-use k3s_server_appliance::conditions::{Condition, Kind, Severity, VolumeReport};
-use k3s_server_appliance::feature_client::{FeatureClient, Leadership};
-use k3s_server_base::env::{Env, host, small_file};
-use k3s_server_base::formatting::unix;
-use k3s_server_base::timings::Timings;
-use k3s_server_base::{run_dir, task_health};
-use k3s_server_cluster::client::ClientTarget;
-use k3s_server_k3s::objects::secret::{self, SecretError};
-use k3s_server_k3s::storage::disks;
-use k3s_server_settings::config::S3Texts;
-
 use self::cache::StateCache;
 use crate::daemon::sealing::Sealer;
 use crate::model::failure::{Context as _, Result, VolumeFailure};
@@ -42,6 +28,19 @@ use crate::rules::changes::{self, VolumeChanges};
 use crate::rules::policy::{DueChange, PolicyChange};
 use crate::rules::{jobs, policy, schedule, survey, trial};
 use crate::store::StoreSettings;
+use k3s_server_appliance::boards::ReportedBoard;
+use k3s_server_appliance::boards::record::RevisedRecord;
+use k3s_server_appliance::boards::volume_jobs::VolumeJobs;
+use k3s_server_appliance::conditions::{Condition, Kind, Severity, VolumeReport};
+use k3s_server_appliance::feature_client::{FeatureClient, Leadership};
+use k3s_server_base::env::{Env, host, small_file};
+use k3s_server_base::formatting::unix;
+use k3s_server_base::timings::Timings;
+use k3s_server_base::{run_dir, task_health};
+use k3s_server_cluster::client::ClientTarget;
+use k3s_server_k3s::objects::secret::{self, SecretError};
+use k3s_server_k3s::storage::disks;
+use k3s_server_settings::config::S3Texts;
 
 pub use settings::MonitorSettings;
 

@@ -7,14 +7,6 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use k3s_server_appliance::feature_client::{FeatureClient, Leadership};
-use k3s_server_base::env::{Env, host};
-use k3s_server_base::hardware;
-use k3s_server_base::layout::TOKEN;
-use k3s_server_base::proto::etcdserverpb::TxnRequest;
-use k3s_server_cluster::client::ClientTarget;
-use k3s_server_cluster::token::{self, Password};
-
 use crate::model::failure::{Context as _, Result};
 use crate::model::records::BackupPolicy;
 use crate::model::secrets::{
@@ -22,6 +14,13 @@ use crate::model::secrets::{
 };
 use crate::model::state::VolumeClusterState;
 use crate::model::store_location;
+use k3s_server_appliance::feature_client::{FeatureClient, Leadership};
+use k3s_server_base::env::{Env, host};
+use k3s_server_base::hardware;
+use k3s_server_base::layout::TOKEN;
+use k3s_server_base::proto::etcdserverpb::TxnRequest;
+use k3s_server_cluster::client::ClientTarget;
+use k3s_server_cluster::token::{self, Password};
 
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -2,11 +2,10 @@
 
 use std::path::Path;
 
-use k3s_server_base::env::kept_file::{self, Cause, Content};
-use k3s_server_base::env::{Env, small_file};
-
 use crate::model::failure::{Context as _, Result};
 use crate::model::secrets::{Keyring, PASSWORD_FILE};
+use k3s_server_base::env::kept_file::{self, Cause, Content};
+use k3s_server_base::env::{Env, small_file};
 
 /// The file with the whole [`Keyring`] as JSON. No volume can have this name.
 const KEYRING_FILE: &str = "KEYRING";

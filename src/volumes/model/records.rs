@@ -9,10 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use k3s_server_appliance::boards::record::ClusterRecord;
 use serde::{Deserialize, Serialize};
 
 use crate::model::failure::{Result, VolumeFailure, VolumeFailureKind};
+use k3s_server_appliance::boards::record::ClusterRecord;
 
 /// The prefix of the keys of [`VolumeRecord`]s. The name of the PersistentVolume follows it.
 pub const RECORD_PREFIX: &str = "/k3s-server/volumes/";

@@ -1,13 +1,12 @@
 //! Applies the writes of an idle cluster to a state. Every board writes its survey and the status
 //! of its Node every five minutes, which is no reason to decode all volumes again.
 
-use k3s_server_base::proto::mvccpb::KeyValue;
-use k3s_server_k3s::objects::Object as _;
-use k3s_server_k3s::objects::schema::NodeObject;
-
 use crate::model::failure::Result;
 use crate::model::records::{DELETION_CURSOR_KEY, SURVEY_PREFIX};
 use crate::model::state::VolumeClusterState;
+use k3s_server_base::proto::mvccpb::KeyValue;
+use k3s_server_k3s::objects::Object as _;
+use k3s_server_k3s::objects::schema::NodeObject;
 
 /// The effect of some writes on a state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -14,6 +14,12 @@
 use std::fs;
 use std::path::PathBuf;
 
+use ring::{aead, hkdf, hmac};
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+
+use crate::model::failure::{Context as _, Result};
+use crate::model::records::{BackupPolicy, BackupTarget};
 use k3s_server_appliance::boards::record::ClusterRecord;
 use k3s_server_appliance::boards::volume_jobs::AgentRequest;
 use k3s_server_appliance::boards::{ReportSection, ReportedBoard};
@@ -22,12 +28,6 @@ use k3s_server_cluster::client::ClientTarget;
 use k3s_server_cluster::token::{AuthorityHash, Password, sealed};
 use k3s_server_data::restore::trial;
 use k3s_server_settings::config::Config;
-use ring::{aead, hkdf, hmac};
-use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
-
-use crate::model::failure::{Context as _, Result};
-use crate::model::records::{BackupPolicy, BackupTarget};
 
 /// The directory of the repositories on a server's card.
 pub const STORE_DIRECTORY: &str = k3s_server_base::state_dir::VOLUMES;

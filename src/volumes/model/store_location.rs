@@ -8,10 +8,9 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, lchown};
 use std::path::{Path, PathBuf};
 
+use crate::model::failure::{Context as _, Result, VolumeFailure};
 use k3s_server_base::env::host;
 use k3s_server_k3s::storage::disks::{self, VOLUME_COPIES_DIRECTORY};
-
-use crate::model::failure::{Context as _, Result, VolumeFailure};
 
 /// Returns the directory for the repositories on the disk of a `data-dir`.
 pub fn in_data_dir(data_dir: &Path) -> PathBuf {

@@ -2,9 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use k3s_server_base::fix_steps;
-use k3s_server_base::formatting::size;
-
 use super::requests::{ClusterAccess, Operator};
 use super::reservation::{NeededBoards, ReservedFor};
 use crate::model::failure::{Result, SECOND_TARGET_STEPS, VolumeFailure, VolumeFailureKind};
@@ -12,6 +9,8 @@ use crate::model::records::{BackupExceptions, BackupTarget, Repository, VolumeAc
 use crate::model::state::{Volume, VolumeClusterState};
 use crate::rules::restore::{advice, command};
 use crate::rules::{apps, schedule, trial};
+use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::size;
 
 /// The reason for a requested backup.
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -3,8 +3,6 @@
 
 use std::collections::BTreeSet;
 
-use k3s_server_base::formatting::size;
-
 use super::requests::{ClusterAccess, Operator, SURVEY_TIMEOUT};
 use crate::model::failure::{Result, VolumeFailure};
 use crate::model::state::VolumeClusterState;
@@ -12,6 +10,7 @@ use crate::rules::activity::BusyBoard;
 use crate::rules::old_copies::{self, OldCopy, OldData};
 use crate::rules::restore::command;
 use crate::rules::{choice, survey, trial};
+use k3s_server_base::formatting::size;
 
 /// The arguments of `volume forget`.
 #[derive(Clone, Debug, Default)]

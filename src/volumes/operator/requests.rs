@@ -4,12 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::time::Duration;
 
-use k3s_server_appliance::boards::record::swapping;
-use k3s_server_base::env::host;
-use k3s_server_base::formatting::one_line;
-use k3s_server_base::proto::etcdserverpb::TxnRequest;
-use k3s_server_cluster::client::ClientTarget;
-
 use super::reservation::{NeededBoards, OwnReservation, ReservedFor};
 use crate::model::failure::{Context as _, Result, VolumeFailure};
 use crate::model::records::{
@@ -20,6 +14,11 @@ use crate::rules::activity::{BusyBoard, RunningJob};
 use crate::rules::changes::{HOLD_TIMEOUT, VolumeChanges};
 use crate::rules::restore::command;
 use crate::rules::{choice, jobs, schedule, survey};
+use k3s_server_appliance::boards::record::swapping;
+use k3s_server_base::env::host;
+use k3s_server_base::formatting::one_line;
+use k3s_server_base::proto::etcdserverpb::TxnRequest;
+use k3s_server_cluster::client::ClientTarget;
 
 const POLL: Duration = Duration::from_millis(500);
 

@@ -3,8 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k3s_server_base::fix_steps::quoted;
-
 use super::backup::BackupPurpose;
 use super::holds::{STOP_TIMEOUT, would_be_stopped};
 use super::requests::{ClusterAccess, Operator, StateRead};
@@ -20,6 +18,7 @@ use crate::rules::restore::command::{
 use crate::rules::restore::plan::{RestorePlan, RestoreProgress, RestoreStep};
 use crate::rules::restore::selection::is_established;
 use crate::rules::{apps, choice};
+use k3s_server_base::fix_steps::quoted;
 
 /// The number of times that a restore is planned again after its premises have failed.
 const REPLANS_MAX: u32 = 2;

@@ -5,12 +5,11 @@
 
 use std::fmt;
 
-use k3s_server_base::fix_steps;
-use k3s_server_base::formatting::to_the_minute;
-
 use crate::model::failure::VolumeFailure;
 use crate::model::records::{BackupTarget, RestoreStage, VolumeRequest};
 use crate::model::state::{Volume, VolumeClusterState};
+use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::to_the_minute;
 
 /// The command that interrupts a board's job. The new agent makes a due survey first, then takes
 /// the requests, and starts no scheduled backup while the board is reserved.

@@ -12,14 +12,13 @@
 
 use std::collections::BTreeSet;
 
-use k3s_server_k3s::objects::schema::NodeObject;
-
 use crate::model::failure::{Result, VolumeFailure};
 use crate::model::history;
 use crate::model::pods::ClaimUser;
 use crate::model::protocol::CopyOptions;
 use crate::model::records::Generation;
 use crate::model::state::{Volume, VolumeClusterState};
+use k3s_server_k3s::objects::schema::NodeObject;
 
 /// Returns the pods and the templates that name a volume's claim.
 pub fn users<'a>(

@@ -9,18 +9,18 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use k3s_server_appliance::boards::record::{self, RevisedRecord};
-use k3s_server_appliance::feature_client::FeatureClient;
-use k3s_server_base::announce;
-use k3s_server_base::env::{Env, small_file};
-use k3s_server_base::events::EventId;
-use k3s_server_base::proto::etcdserverpb::TxnRequest;
 use serde::{Deserialize, Serialize};
 
 use crate::model::failure::{Context as _, Result};
 use crate::model::records::BackupPolicy;
 use crate::model::state::{self, Volume, VolumeClusterState};
 use crate::rules::changes::VolumeChanges;
+use k3s_server_appliance::boards::record::{self, RevisedRecord};
+use k3s_server_appliance::feature_client::FeatureClient;
+use k3s_server_base::announce;
+use k3s_server_base::env::{Env, small_file};
+use k3s_server_base::events::EventId;
+use k3s_server_base::proto::etcdserverpb::TxnRequest;
 
 /// The name of the file in the datastore's directory.
 const FILE: &str = "volumes.json";

@@ -7,15 +7,15 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use k3s_server_base::proto::etcdserverpb::TxnRequest;
-use k3s_server_base::proto::mvccpb::KeyValue;
-use k3s_server_k3s::objects::{self, ObjectChange};
 
 use crate::model::failure::Result;
 use crate::model::pods::ClaimUser;
 use crate::model::records::{HOLD_PREFIX, VolumeRecord};
 use crate::model::state::{Volume, VolumeClusterState};
 use crate::rules::apps;
+use k3s_server_base::proto::etcdserverpb::TxnRequest;
+use k3s_server_base::proto::mvccpb::KeyValue;
+use k3s_server_k3s::objects::{self, ObjectChange};
 
 /// The seconds after which a hold ends unless its command renews it.
 pub const HOLD_TIMEOUT: u64 = 60;

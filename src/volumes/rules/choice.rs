@@ -12,14 +12,13 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use k3s_server_base::formatting::{size, to_the_minute};
-
 use crate::model::history;
 use crate::model::records::{
     BackupTarget, DirectoryState, FOUND_WITHOUT_VOLUME, Generation, Repository, VolumeDirectory,
 };
 use crate::model::state::{Volume, VolumeClusterState};
 use crate::rules::last_copy;
+use k3s_server_base::formatting::{size, to_the_minute};
 
 /// The place of some data.
 #[derive(Clone, Debug, PartialEq, Eq)]

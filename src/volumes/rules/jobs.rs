@@ -4,10 +4,6 @@
 //! The restores of one app share a request. They are completed in one transaction, when every board
 //! has done its part and the premises of their plan still hold.
 
-use k3s_server_base::fix_steps;
-use k3s_server_base::formatting::size;
-use k3s_server_base::proto::etcdserverpb::TxnRequest;
-
 use crate::model::failure::{Result, VolumeFailure, VolumeFailureKind};
 use crate::model::history;
 use crate::model::protocol::{
@@ -21,6 +17,9 @@ use crate::model::state::{Volume, VolumeClusterState};
 use crate::rules::changes::VolumeChanges;
 use crate::rules::schedule::{self, PendingRestore};
 use crate::rules::{apps, last_copy};
+use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::size;
+use k3s_server_base::proto::etcdserverpb::TxnRequest;
 
 /// The number of times that a step of a request is started before the request counts as failed.
 pub const STARTS_MAX: u32 = 3;

@@ -7,8 +7,6 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use k3s_server_base::formatting::size;
-
 use crate::model::failure::{Result, VolumeFailure};
 use crate::model::records::{
     BackupTarget, DirectoryState, Generation, REPLACED, Repository, VolumeDirectory, VolumeRecord,
@@ -16,6 +14,7 @@ use crate::model::records::{
 use crate::model::state::{Volume, VolumeClusterState};
 use crate::rules::choice::{self, Candidate};
 use crate::rules::retention;
+use k3s_server_base::formatting::size;
 
 /// The content of an [`OldCopy`].
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,15 +6,14 @@
 use std::path::Path;
 use std::time::Duration;
 
-use k3s_server_base::env::host;
-use k3s_server_cluster::client::ClientTarget;
-
 use crate::model::failure::{Context as _, Result, VolumeFailure};
 use crate::model::password_files;
 use crate::model::records::{BackupPolicy, BackupTarget};
 use crate::model::secrets::{self, ClusterKey, Keyring, PendingChange, STORE_DIRECTORY};
 use crate::model::state::{self, VolumeClusterState};
 use crate::rules::activity::RunningJob;
+use k3s_server_base::env::host;
+use k3s_server_cluster::client::ClientTarget;
 
 const POLL: Duration = Duration::from_millis(500);
 

@@ -6,10 +6,6 @@
 
 use std::time::{Duration, Instant};
 
-use k3s_server_appliance::boards::record::swapping;
-use k3s_server_base::timings::Timings;
-use k3s_server_cluster::client::ClientTarget;
-use k3s_server_settings::config::VolumeBackups;
 use tokio::net::TcpStream;
 
 use crate::model::failure::{Result, VolumeFailure};
@@ -17,6 +13,10 @@ use crate::model::records::{BackupPolicy, BackupTarget};
 use crate::model::secrets;
 use crate::model::state::{self, Volume, VolumeClusterState, VolumeHost};
 use crate::rules::password;
+use k3s_server_appliance::boards::record::swapping;
+use k3s_server_base::timings::Timings;
+use k3s_server_cluster::client::ClientTarget;
+use k3s_server_settings::config::VolumeBackups;
 
 const DEFAULT_INTERVAL_SECONDS: u32 = 6 * 3_600;
 const DEFAULT_KEEP: u16 = 8;

@@ -6,11 +6,6 @@
 
 use std::collections::BTreeMap;
 
-use k3s_server_base::proto::etcdserverpb::TxnRequest;
-use k3s_server_base::proto::mvccpb::KeyValue;
-use k3s_server_k3s::objects::{self, ObjectChange};
-use k3s_server_settings::config::is_file_name;
-
 use crate::model::protocol::{
     SessionRequest, SurveyFinding, SurveyJob, SurveyedTarget, VolumeJob, VolumeTask,
 };
@@ -21,6 +16,10 @@ use crate::model::records::{
 use crate::model::state::{Volume, VolumeClusterState, VolumeHost};
 use crate::model::{history, repository_names};
 use crate::rules::{jobs, retention, schedule};
+use k3s_server_base::proto::etcdserverpb::TxnRequest;
+use k3s_server_base::proto::mvccpb::KeyValue;
+use k3s_server_k3s::objects::{self, ObjectChange};
+use k3s_server_settings::config::is_file_name;
 
 /// The time between two looks at a board's directories, in seconds. Such a survey reads no
 /// repository and normally no file of a volume.

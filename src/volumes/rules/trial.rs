@@ -1,13 +1,12 @@
 //! Lets the spare board of a trial restore stand in for all boards of the real cluster, so that
 //! `volume restore` brings every volume to it. The store only reads the disk or the bucket there.
 
-use k3s_server_appliance::boards::record::swapping;
-use k3s_server_cluster::client::ClientTarget;
-
 use crate::model::failure::{Result, VolumeFailure};
 use crate::model::records::{BackupPolicy, BackupTarget};
 use crate::model::state::{self, Volume, VolumeClusterState};
 use crate::rules::carry_over;
+use k3s_server_appliance::boards::record::swapping;
+use k3s_server_cluster::client::ClientTarget;
 
 /// Returns the failure of an attempt to change the copies during a trial.
 pub fn refusal() -> VolumeFailure {

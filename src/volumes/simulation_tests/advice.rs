@@ -1,9 +1,8 @@
 //! Fixed sequences in which the owner follows the printed advice, and must lose no data by it.
 
-use k3s_server_appliance::conditions::{ConditionGroup, Kind};
-
 use super::{Owner, first_command, terminal};
 use crate::rules::{old_copies, report};
+use k3s_server_appliance::conditions::{ConditionGroup, Kind};
 
 /// Runs a command that must succeed, and returns its output.
 fn run(owner: &mut Owner, line: &str) -> String {

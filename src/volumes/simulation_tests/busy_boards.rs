@@ -1,7 +1,5 @@
 //! Commands in the simulated cluster while one board runs a backup that never ends.
 
-use k3s_server_appliance::conditions::Kind;
-
 use super::scenarios::reinstalled;
 use super::world::World;
 use super::{Owner, first_command, terminal};
@@ -10,6 +8,7 @@ use crate::model::records::Reservation;
 use crate::rules::activity::INTERRUPT;
 use crate::rules::changes::HOLD_TIMEOUT;
 use crate::rules::{report, schedule};
+use k3s_server_appliance::conditions::Kind;
 
 const PHOTOS: &str = "media/photos";
 const RESTORE: &str = "restore shop/data --from shop/data --restart";

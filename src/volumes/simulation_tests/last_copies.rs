@@ -1,12 +1,11 @@
 //! Fixed sequences in which a date or a newer copy must not delete data, and the command that does.
 
-use k3s_server_appliance::conditions::Kind;
-
 use super::deletions::DAY;
 use super::world::{APPS, Card, Writes};
 use super::{Owner, first_command, terminal};
 use crate::model::records::BackupTarget;
 use crate::rules::report;
+use k3s_server_appliance::conditions::Kind;
 
 const DATA: &str = "shop/data";
 

@@ -31,10 +31,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use k3s_server_appliance::conditions::{Condition, Kind};
-use k3s_server_base::proto::mvccpb::KeyValue;
-use k3s_server_k3s::objects::Object as _;
-use k3s_server_k3s::objects::schema::Pod;
 
 use self::boards::PowerCut;
 use self::deletions::DAY;
@@ -42,6 +38,10 @@ use self::world::{APPS, Card, Fault, World, Writes};
 use crate::model::records::BackupTarget;
 use crate::model::state::VolumeClusterState;
 use crate::rules::{carry_over, report};
+use k3s_server_appliance::conditions::{Condition, Kind};
+use k3s_server_base::proto::mvccpb::KeyValue;
+use k3s_server_k3s::objects::Object as _;
+use k3s_server_k3s::objects::schema::Pod;
 
 const SEEDS: u64 = 12;
 const STEPS: usize = 40;

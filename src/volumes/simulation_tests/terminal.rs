@@ -4,8 +4,6 @@ use std::future::pending;
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
-use k3s_server_base::proto::etcdserverpb::TxnRequest;
-
 use super::boards::PowerCut;
 use super::world::{Fault, World};
 use crate::model::failure::Result;
@@ -15,6 +13,7 @@ use crate::operator::{ClusterAccess, ForgetCommand, Operator, StateRead};
 use crate::rules::activity::INTERRUPT;
 use crate::rules::old_copies::OldData;
 use crate::rules::restore::command::{GenerationChoice, RestoreCommand};
+use k3s_server_base::proto::etcdserverpb::TxnRequest;
 
 /// The seconds for which a board is off after a power cut. A hold ends sooner.
 const OUTAGE: i64 = 150;

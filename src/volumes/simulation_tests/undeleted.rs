@@ -1,13 +1,12 @@
 //! The restores with which `undelete` fills the volumes that it has created again.
 
-use k3s_server_appliance::conditions::{Kind, Severity};
-use k3s_server_k3s::objects::schema::Pod;
-use k3s_server_k3s::objects::{self, Object as _, ObjectChange};
-
 use super::world::{APPS, Writes};
 use super::{Owner, terminal};
 use crate::model::state::{ClaimFacts, Volume};
 use crate::rules::restore::deleted::{self, MissingData};
+use k3s_server_appliance::conditions::{Kind, Severity};
+use k3s_server_k3s::objects::schema::Pod;
+use k3s_server_k3s::objects::{self, Object as _, ObjectChange};
 
 const CLAIMS: [&str; 2] = ["shop/data", "shop/log"];
 

@@ -4,13 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use bytes::Bytes;
-use k3s_server_base::proto::etcdserverpb::TxnRequest;
-use k3s_server_base::proto::etcdserverpb::request_op::Request;
-use k3s_server_base::proto::mvccpb::KeyValue;
-use k3s_server_k3s::objects::Object as _;
-use k3s_server_k3s::objects::schema::{
-    ObjectReference, OwnerReference, PersistentVolume, Pod, Time, Workload,
-};
 
 use crate::model::annotations;
 use crate::model::records::{BackupTarget, Generation, VolumeDirectory};
@@ -18,6 +11,13 @@ use crate::model::state::{OWN_PREFIX, Volume, VolumeClusterState};
 use crate::rules::carry_over::RememberedVolumes;
 use crate::state_tests::{self as objects, HOSTNAME, SELECTED};
 use crate::tests;
+use k3s_server_base::proto::etcdserverpb::TxnRequest;
+use k3s_server_base::proto::etcdserverpb::request_op::Request;
+use k3s_server_base::proto::mvccpb::KeyValue;
+use k3s_server_k3s::objects::Object as _;
+use k3s_server_k3s::objects::schema::{
+    ObjectReference, OwnerReference, PersistentVolume, Pod, Time, Workload,
+};
 
 /// The apps with their claims. One has two claims, and the other two share one.
 pub const APPS: [(&str, &[&str]); 3] = [

@@ -9,11 +9,10 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use k3s_server_base::formatting::size;
-
 use crate::model::card_space::{CardSpace, RESERVE_PERCENT};
 use crate::model::failure::{Context as _, Result, VolumeFailureKind};
 use crate::model::{repository_names, store_location};
+use k3s_server_base::formatting::size;
 
 /// The unit in which a file or a new directory takes space.
 const BLOCK: u64 = 4096;

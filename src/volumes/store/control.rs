@@ -9,12 +9,6 @@ use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
 use http::StatusCode;
-use k3s_server_base::env::host;
-use k3s_server_base::fix_steps;
-use k3s_server_base::formatting::one_line;
-use k3s_server_base::proto::etcdserverpb::TxnRequest;
-use k3s_server_cluster::access::{Request, Requester};
-use k3s_server_cluster::token::Password;
 use serde::de::DeserializeOwned;
 
 use super::service::{
@@ -31,6 +25,12 @@ use crate::model::records::{BackupTarget, BoardSurvey};
 use crate::model::secrets::{self, ClusterKey, digest};
 use crate::model::state::VolumeClusterState;
 use crate::rules::{apps, card_limit, jobs, schedule, survey};
+use k3s_server_base::env::host;
+use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::one_line;
+use k3s_server_base::proto::etcdserverpb::TxnRequest;
+use k3s_server_cluster::access::{Request, Requester};
+use k3s_server_cluster::token::Password;
 
 const BODY_BYTES_MAX: usize = 2 << 20;
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);

@@ -9,6 +9,11 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use tonic::transport::Channel;
+
+use crate::model::failure::{Context as _, Result};
+use crate::model::routine_writes::{self, WriteEffect};
+use crate::model::state::{self, KeysRead, VolumeClusterState};
 use k3s_server_appliance::boards::record::{self, ClusterRecord, RevisedRecord};
 use k3s_server_appliance::boards::{self, ReportedBoard};
 use k3s_server_base::env::host;
@@ -16,11 +21,6 @@ use k3s_server_base::formatting::unix;
 use k3s_server_base::proto::etcdserverpb::TxnRequest;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_k3s::objects::Consistency::Linearizable;
-use tonic::transport::Channel;
-
-use crate::model::failure::{Context as _, Result};
-use crate::model::routine_writes::{self, WriteEffect};
-use crate::model::state::{self, KeysRead, VolumeClusterState};
 
 /// The client, which all requests and tasks of a store share.
 pub(super) struct DatastoreClient {

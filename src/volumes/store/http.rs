@@ -14,8 +14,6 @@ use http::{Request, Response, StatusCode};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use k3s_server_cluster::access::{self, REPOSITORY_PATH};
-use k3s_server_cluster::listen::{ConnectionLimits, ConnectionSlot, ConnectionSlots};
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -26,6 +24,8 @@ use tokio_rustls::TlsAcceptor;
 use super::service::{HandlerResult, Rejection, StoreService, json};
 use super::{control, rest};
 use crate::model::failure::{Context as _, Result, VolumeFailure};
+use k3s_server_cluster::access::{self, REPOSITORY_PATH};
+use k3s_server_cluster::listen::{ConnectionLimits, ConnectionSlot, ConnectionSlots};
 
 /// The limits of the port. An agent and its restic need three connections at a time.
 const LIMITS: ConnectionLimits = ConnectionLimits {

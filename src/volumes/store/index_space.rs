@@ -6,10 +6,10 @@ use std::io;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 
-use k3s_server_base::env::{Open, host};
 use rustix::fs::FallocateFlags;
 
 use crate::model::card_space::CardSpace;
+use k3s_server_base::env::{Open, host};
 
 /// The name of the file in the store's directory. No volume can have this name.
 const FILE: &str = "INDEX-SPACE";

@@ -6,6 +6,8 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use crate::model::failure::{Context as _, Result, VolumeFailure};
+use crate::model::secrets::Keyring;
 use k3s_server_appliance::boards;
 use k3s_server_base::proto::node::admin_client::AdminClient;
 use k3s_server_base::proto::node::backups_request::Operation;
@@ -15,9 +17,6 @@ use k3s_server_base::proto::node::{
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_data::backup::places::{CARDS, DIRECTORY};
-
-use crate::model::failure::{Context as _, Result, VolumeFailure};
-use crate::model::secrets::Keyring;
 
 const NAME: &str = "volume-password";
 const SAVE_TIMEOUT: Duration = Duration::from_hours(1);

@@ -29,16 +29,16 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use k3s_server_base::timings::Timings;
-use k3s_server_cluster::client::ClientTarget;
-use k3s_server_cluster::pki::ClientPaths;
-use k3s_server_settings::config::S3Texts;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::service::{ClusterRole, StoreDirectories, StoreService};
 use crate::model::failure::{Context as _, Result};
+use k3s_server_base::timings::Timings;
+use k3s_server_cluster::client::ClientTarget;
+use k3s_server_cluster::pki::ClientPaths;
+use k3s_server_settings::config::S3Texts;
 
 /// The time between two checks of the settings.
 const SETTINGS_INTERVAL: Duration = Duration::from_secs(5);

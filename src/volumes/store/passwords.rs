@@ -7,10 +7,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use k3s_server_base::env::host;
-use k3s_server_base::formatting::one_line;
-use k3s_server_base::timings::Timings;
-
 use super::keyring_backup::KeyringBackup;
 use super::keys::KnownKeys;
 use super::service::{StoreService, blocking};
@@ -20,6 +16,9 @@ use crate::model::password_files;
 use crate::model::records::{BackupTarget, Repository};
 use crate::model::secrets::{ClusterKey, Keyring, PASSWORD_FILE, SealedKeyring};
 use crate::model::state::{self, VolumeClusterState};
+use k3s_server_base::env::host;
+use k3s_server_base::formatting::one_line;
+use k3s_server_base::timings::Timings;
 
 /// The time between two checks of the keyring's revision, and between attempts after a failure.
 const INTERVAL: Duration = Duration::from_secs(5);

@@ -5,11 +5,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use axum::body::Body;
 use http::{Response, StatusCode};
-use k3s_server_appliance::rollout::RegisteredWorkers;
-use k3s_server_cluster::access::{Request, Requester};
-use k3s_server_cluster::client::ClientTarget;
-use k3s_server_cluster::token::Password;
-use k3s_server_settings::config::S3;
 use serde::Serialize;
 use tokio::sync::{OnceCell, OwnedMutexGuard};
 
@@ -24,6 +19,11 @@ use crate::model::secrets::{self, ClusterKey};
 use crate::model::state::VolumeClusterState;
 use crate::model::store_location;
 use crate::rules::card_limit::PruningNotes;
+use k3s_server_appliance::rollout::RegisteredWorkers;
+use k3s_server_cluster::access::{Request, Requester};
+use k3s_server_cluster::client::ClientTarget;
+use k3s_server_cluster::token::Password;
+use k3s_server_settings::config::S3;
 
 /// The number of sessions that commands can have at a time.
 const COMMAND_SESSIONS_MAX: usize = 32;

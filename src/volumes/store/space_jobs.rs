@@ -2,10 +2,6 @@
 
 use std::sync::Arc;
 
-use k3s_server_base::proto::etcdserverpb::TxnRequest;
-use k3s_server_base::proto::mvccpb::KeyValue;
-use k3s_server_k3s::objects::{self, ObjectChange};
-
 use super::index_space;
 use super::service::{StoreService, blocking};
 use crate::model::card_space::CardSpace;
@@ -14,6 +10,9 @@ use crate::model::protocol::VolumeJob;
 use crate::model::records::{CARD_PREFIX, CardUsage};
 use crate::model::state::{self, VolumeClusterState};
 use crate::rules::card_limit::{self, CardPlan, MeasuredCard};
+use k3s_server_base::proto::etcdserverpb::TxnRequest;
+use k3s_server_base::proto::mvccpb::KeyValue;
+use k3s_server_k3s::objects::{self, ObjectChange};
 
 /// Answers the requests for space on this server's card, and returns the next job that frees some.
 pub(super) async fn update(

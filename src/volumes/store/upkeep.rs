@@ -4,10 +4,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use k3s_server_appliance::boards::record::swapping;
-use k3s_server_base::announce;
-use k3s_server_base::events::EventId;
-use k3s_server_base::timings::Timings;
 use tokio::sync::OnceCell;
 
 use super::service::{StoreService, blocking};
@@ -18,6 +14,10 @@ use crate::model::records::{BackupTarget, Repository};
 use crate::model::state::{self, VolumeClusterState};
 use crate::rules::retention::{self, DeletableRepository};
 use crate::rules::{new_volumes, old_copies, schedule};
+use k3s_server_appliance::boards::record::swapping;
+use k3s_server_base::announce;
+use k3s_server_base::events::EventId;
+use k3s_server_base::timings::Timings;
 
 const INTERVAL: Duration = Duration::from_mins(1);
 

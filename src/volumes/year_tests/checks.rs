@@ -1,12 +1,11 @@
 //! The rules of the simulated year. They look at the stored data, and use their own figures instead
 //! of those that they test.
 
-use k3s_server_appliance::conditions::Condition;
-
 use super::data::{Shape, StoredRepository, total};
 use super::home::{DAY, Home};
 use crate::model::records::{BackupTarget, Generation, Repository};
 use crate::rules::report;
+use k3s_server_appliance::conditions::Condition;
 
 /// The time by which a copy may be late under the headline "All is well", in seconds.
 const GRACE: i64 = 3_600;

@@ -3,11 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use k3s_server_appliance::conditions::Kind;
-use k3s_server_base::proto::etcdserverpb::TxnRequest;
-use k3s_server_base::proto::etcdserverpb::request_op::Request;
-use k3s_server_base::proto::mvccpb::KeyValue;
-
 use super::data::{App, Mistake, Random, Shape, StoredRepository};
 use crate::model::card_space::CardSpace;
 use crate::model::records::{BackupTarget, BoardSurvey};
@@ -15,6 +10,10 @@ use crate::model::state::{Volume, VolumeClusterState};
 use crate::rules::card_limit::PruningNotes;
 use crate::rules::{old_copies, report};
 use crate::tests;
+use k3s_server_appliance::conditions::Kind;
+use k3s_server_base::proto::etcdserverpb::TxnRequest;
+use k3s_server_base::proto::etcdserverpb::request_op::Request;
+use k3s_server_base::proto::mvccpb::KeyValue;
 
 const GB: u64 = 1_000_000_000;
 pub const DAY: i64 = 86_400;

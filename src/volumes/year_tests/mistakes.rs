@@ -1,10 +1,9 @@
 //! The owner's mistakes in a simulated home, and the check that each can be undone for two days.
 
-use k3s_server_appliance::conditions::Condition;
-
 use super::data::{App, Mistake, Pieces, Shape};
 use super::home::{DAY, Home};
 use crate::rules::report;
+use k3s_server_appliance::conditions::Condition;
 
 /// The time for which a mistake must be undoable, in seconds.
 const UNDOABLE_FOR: i64 = 2 * DAY;

@@ -4,12 +4,6 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use k3s_server_base::formatting::{one_line, shell_word};
-use k3s_server_k3s::objects::Object as _;
-use k3s_server_k3s::objects::app::{AppPod, PodTrouble};
-use k3s_server_k3s::objects::memory::LeftOut;
-use k3s_server_k3s::objects::schema::Pod;
-use k3s_server_k3s::objects::view::{DatastoreView, KeySpan, ReadError};
 
 use super::kubernetes::{board_of, has_k3s, is_down};
 use crate::conditions::condition::{Kind, Severity};
@@ -19,6 +13,12 @@ use crate::node_failure::NodesSeen;
 use crate::rollout::apps::{AppReport, FailingAddOn, MissingApp, TroubledPod};
 use crate::rollout::drained_apps::ReturnWatch;
 use crate::rollout::{RolloutBoard, RolloutView};
+use k3s_server_base::formatting::{one_line, shell_word};
+use k3s_server_k3s::objects::Object as _;
+use k3s_server_k3s::objects::app::{AppPod, PodTrouble};
+use k3s_server_k3s::objects::memory::LeftOut;
+use k3s_server_k3s::objects::schema::Pod;
+use k3s_server_k3s::objects::view::{DatastoreView, KeySpan, ReadError};
 
 /// The number of add-on pods that are followed. K3s has about five, and one more for each board.
 const ADD_ON_PODS_MAX: usize = 1_000;

@@ -4,6 +4,9 @@
 use std::path::Path;
 use std::time::Duration;
 
+use crate::conditions::condition::{Kind, Severity};
+use crate::conditions::overview::HealthOverview;
+use crate::conditions::tracker::Finding;
 use k3s_server_base::events::EventId;
 use k3s_server_base::formatting::{one_line, size, span, to_the_minute};
 use k3s_server_base::hardware::{self, Mount};
@@ -13,10 +16,6 @@ use k3s_server_k3s::storage::disks;
 use k3s_server_k3s::worker::link::firewall_fix;
 use k3s_server_settings::config::keys::KEYS;
 use k3s_server_settings::config::{BackupSettings, Config};
-
-use crate::conditions::condition::{Kind, Severity};
-use crate::conditions::overview::HealthOverview;
-use crate::conditions::tracker::Finding;
 
 /// The delay after which an overdue scheduled backup raises `backup-old`.
 const BACKUP_LATE: Duration = Duration::from_hours(2);

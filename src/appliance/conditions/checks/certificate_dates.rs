@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use k3s_server_base::formatting::{one_line, to_the_minute};
-use k3s_server_base::timings::Timings;
-use k3s_server_cluster::pki::validity::{AUTHORITY_RENEWAL_WINDOW, RELEASED};
-
 use crate::conditions::condition::{Kind, Severity};
 use crate::conditions::tracker::Finding;
 use crate::rollout::RolloutBoard;
 use crate::rollout::board::certificates::{day, ends_within};
+use k3s_server_base::formatting::{one_line, to_the_minute};
+use k3s_server_base::timings::Timings;
+use k3s_server_cluster::pki::validity::{AUTHORITY_RENEWAL_WINDOW, RELEASED};
 
 /// The remaining lifetime, in seconds, below which an expiring certificate is critical.
 pub(crate) const CRITICAL_EXPIRY_SECONDS: i64 = 7 * 86_400;

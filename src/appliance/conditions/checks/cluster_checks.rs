@@ -2,13 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-use k3s_server_base::proto::etcdserverpb::AlarmType;
-use k3s_server_cluster::status::Outage;
-
 use crate::conditions::condition::{Kind, Severity};
 use crate::conditions::overview::HealthOverview;
 use crate::conditions::servers::{BoardOverview, outage_in_reports, own_name, unreachable_server};
 use crate::conditions::tracker::Finding;
+use k3s_server_base::proto::etcdserverpb::AlarmType;
+use k3s_server_cluster::status::Outage;
 
 /// The time after which a rollout stops if the rebooted server has not come back.
 const REBOOT_MAX: Duration = Duration::from_mins(10);

@@ -4,10 +4,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use k3s_server_base::events::EventId;
-use k3s_server_base::formatting::one_line;
-use k3s_server_base::timings::Timings;
-
 use super::certificate_dates::{CRITICAL_EXPIRY_SECONDS, authority_ending};
 use crate::boards::ReportedBoard;
 use crate::cluster_address;
@@ -17,6 +13,9 @@ use crate::conditions::tracker::Finding;
 use crate::rollout::board::certificates::{day, is_overdue};
 use crate::rollout::record::window::UpgradeSchedule;
 use crate::rollout::{Rollout, RolloutState, RolloutView};
+use k3s_server_base::events::EventId;
+use k3s_server_base::formatting::one_line;
+use k3s_server_base::timings::Timings;
 
 /// The grace period for problems with the cluster address: a booting server has neither a network
 /// link nor the address unit for a while.

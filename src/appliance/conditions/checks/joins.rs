@@ -1,10 +1,9 @@
 //! Builds the notices about boards that have joined an established cluster.
 
-use k3s_server_base::formatting::{one_line, to_the_minute};
-
 use crate::boards::joins::{BoardJoin, RecentJoins};
 use crate::conditions::condition::{Kind, Severity};
 use crate::conditions::tracker::Finding;
+use k3s_server_base::formatting::{one_line, to_the_minute};
 
 pub(crate) fn evaluate(joins: &RecentJoins, wall: i64) -> Vec<Finding> {
     let recent = joins.of_last_day(wall.cast_unsigned());

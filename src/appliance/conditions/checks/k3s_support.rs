@@ -6,10 +6,6 @@
 use jiff::civil::{Date, date};
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Span};
-use k3s_server_base::fix_steps;
-use k3s_server_base::timings::Timings;
-use k3s_server_k3s::release::K3sVersion;
-use k3s_server_settings::config::Config;
 
 use crate::boards::ReportedBoard;
 use crate::conditions::condition::{Kind, Severity};
@@ -17,6 +13,10 @@ use crate::conditions::servers::BoardOverview;
 use crate::conditions::tracker::Finding;
 use crate::k3s_version;
 use crate::rollout::board::certificates::day;
+use k3s_server_base::fix_steps;
+use k3s_server_base::timings::Timings;
+use k3s_server_k3s::release::K3sVersion;
+use k3s_server_settings::config::Config;
 
 /// One version, and its end according to Kubernetes' release schedule.
 const KNOWN_END: (&str, Date) = ("v1.36", date(2027, 6, 28));

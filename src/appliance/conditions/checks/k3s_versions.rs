@@ -2,11 +2,6 @@
 
 use std::time::Duration;
 
-use k3s_server_base::formatting::one_line;
-use k3s_server_base::timings::Timings;
-use k3s_server_k3s::BoardRole;
-use k3s_server_k3s::release::K3sVersion;
-
 use super::kubernetes::board_of;
 use crate::boards::{K3sHealth, K3sState, ReportedBoard};
 use crate::conditions::condition::Kind;
@@ -14,6 +9,10 @@ use crate::conditions::tracker::Finding;
 use crate::k3s_version;
 use crate::node_failure::{NodeSeen, NodesSeen};
 use crate::rollout::{Rollout, RolloutView};
+use k3s_server_base::formatting::one_line;
+use k3s_server_base::timings::Timings;
+use k3s_server_k3s::BoardRole;
+use k3s_server_k3s::release::K3sVersion;
 
 /// The time in which a new board normally installs the cluster's release.
 const GRACE_PERIOD: Duration = Duration::from_secs(30);

@@ -2,19 +2,18 @@
 
 use std::time::Duration;
 
-use k3s_server_base::fix_steps;
-use k3s_server_base::formatting::one_line;
-use k3s_server_base::timings::Timings;
-use k3s_server_k3s::objects::schema::NodeObject;
-use k3s_server_k3s::objects::{Object as _, find_stored, range_of};
-use k3s_server_store::mvcc::{ReadTxn, StoreError};
-
 use super::local_checks::{K3S_DOWN, K3S_REMEDY, K3S_STARTING};
 use crate::boards::K3sState;
 use crate::conditions::condition::{Kind, Severity};
 use crate::conditions::tracker::Finding;
 use crate::node_failure::NodesSeen;
 use crate::rollout::{BoardState, RolloutBoard};
+use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::one_line;
+use k3s_server_base::timings::Timings;
+use k3s_server_k3s::objects::schema::NodeObject;
+use k3s_server_k3s::objects::{Object as _, find_stored, range_of};
+use k3s_server_store::mvcc::{ReadTxn, StoreError};
 
 /// The time for which an unready Node is only a notice. A kubelet reports within this time after it
 /// starts.

@@ -7,19 +7,18 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use k3s_server_base::events::{EventId, FAILING_CARD_REMEDY};
-use k3s_server_base::fix_steps;
-use k3s_server_base::formatting::{micros, size, span, to_the_minute};
-use k3s_server_base::limits::nearly_full_below;
-use k3s_server_base::types::Damage;
-use k3s_server_host::undervoltage;
-
 use crate::boards::K3sState;
 use crate::boards::faults::{self, CLOCKS_DIFFER, RESTARTS, RESTARTS_WITHIN, SupplyFault};
 use crate::conditions::condition::{Kind, Severity};
 use crate::conditions::history::CardUsage;
 use crate::conditions::sections::BoardMeasurements;
 use crate::conditions::tracker::{Finding, FindingTracker};
+use k3s_server_base::events::{EventId, FAILING_CARD_REMEDY};
+use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::{micros, size, span, to_the_minute};
+use k3s_server_base::limits::nearly_full_below;
+use k3s_server_base::types::Damage;
+use k3s_server_host::undervoltage;
 
 /// The number of recent minutes over which a card's latency is evaluated.
 pub(crate) const PACE_MINUTES: u64 = 10;

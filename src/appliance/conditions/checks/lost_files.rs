@@ -4,12 +4,11 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use crate::conditions::condition::{Kind, Severity};
+use crate::conditions::tracker::Finding;
 use k3s_server_base::events::FAILING_CARD_REMEDY;
 use k3s_server_base::formatting::one_line;
 use k3s_server_base::layout::{DAMAGED, TLS};
-
-use crate::conditions::condition::{Kind, Severity};
-use crate::conditions::tracker::Finding;
 
 /// The time for which a damaged file is reported. A board that was off for days rebuilds its files
 /// before its clock is set.

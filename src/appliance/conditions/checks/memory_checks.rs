@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use k3s_server_base::fix_steps;
-use k3s_server_base::formatting::one_line;
-use k3s_server_k3s::pod_memory::report::{MemoryReport, PodGrowth, ReserveState, Shortage};
-
 use crate::conditions::condition::{Kind, Severity};
 use crate::conditions::tracker::Finding;
 use crate::rollout::RolloutBoard;
+use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::one_line;
+use k3s_server_k3s::pod_memory::report::{MemoryReport, PodGrowth, ReserveState, Shortage};
 
 /// The time that the unit of the reserve gets for a restart.
 const RESTART_TIME: Duration = Duration::from_secs(30);

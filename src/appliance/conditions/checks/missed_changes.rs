@@ -3,13 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use k3s_server_base::formatting::one_line;
-use k3s_server_base::timings::Timings;
-
 use crate::boards::differences::{Difference, Lack, Resolution};
 use crate::conditions::condition::{Kind, Severity};
 use crate::conditions::tracker::Finding;
 use crate::rollout::RolloutView;
+use k3s_server_base::formatting::one_line;
+use k3s_server_base::timings::Timings;
 
 /// The time for which a difference is a notice, because the reports may lag behind a change.
 const WARNING_AFTER: Duration = Duration::from_mins(1);

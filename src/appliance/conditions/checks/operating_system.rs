@@ -6,15 +6,15 @@ use std::time::Duration;
 
 use jiff::civil::Date;
 use jiff::tz::TimeZone;
-use k3s_server_base::formatting::one_line;
-use k3s_server_base::timings::Timings;
-use k3s_server_settings::config::Config;
 
 use super::k3s_support;
 use crate::conditions::condition::{Kind, Severity};
 use crate::conditions::servers::BoardOverview;
 use crate::conditions::tracker::Finding;
 use crate::rollout::RolloutBoard;
+use k3s_server_base::formatting::one_line;
+use k3s_server_base::timings::Timings;
+use k3s_server_settings::config::Config;
 
 /// One release of Debian, and the year in whose June its long-term support ends.
 const KNOWN_END: (i16, i16) = (12, 2028);

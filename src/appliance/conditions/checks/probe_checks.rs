@@ -3,11 +3,6 @@
 
 use std::time::Duration;
 
-use k3s_server_base::formatting::{one_line, shell_word};
-use k3s_server_base::timings::Timings;
-use k3s_server_k3s::service::registries::FAULTY_FIX;
-use k3s_server_settings::config::last_settings;
-
 use super::registries;
 use crate::boards::probe::{
     FileSystemUse, LowFileSystem, ProbeResults, UnwritableFileSystem, WriteFault,
@@ -15,6 +10,10 @@ use crate::boards::probe::{
 use crate::conditions::condition::{Kind, Severity};
 use crate::conditions::tracker::Finding;
 use crate::rollout::RolloutBoard;
+use k3s_server_base::formatting::{one_line, shell_word};
+use k3s_server_base::timings::Timings;
+use k3s_server_k3s::service::registries::FAULTY_FIX;
+use k3s_server_settings::config::last_settings;
 
 const MOUNT_GRACE_PERIOD: Duration = Duration::from_secs(30);
 

@@ -2,12 +2,11 @@
 
 use std::path::Path;
 
+use crate::conditions::condition::Kind;
+use crate::conditions::tracker::Finding;
 use k3s_server_base::env::Env;
 use k3s_server_cluster::token;
 use k3s_server_settings::config::is_published_token;
-
-use crate::conditions::condition::Kind;
-use crate::conditions::tracker::Finding;
 
 /// Checks the stored token, because the configured one may be from before a rotation. Blocks.
 pub(crate) fn is_in_use(env: &Env, db_dir: &Path) -> bool {

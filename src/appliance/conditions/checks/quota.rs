@@ -3,10 +3,9 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use k3s_server_base::formatting::{size, span};
-
 use crate::conditions::condition::{Kind, Severity};
 use crate::conditions::tracker::Finding;
+use k3s_server_base::formatting::{size, span};
 
 /// The shares of the quota, in percent, from which the condition is a warning and is critical.
 const WARNING_PERCENT: u64 = 80;

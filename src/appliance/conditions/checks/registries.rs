@@ -1,11 +1,10 @@
 //! Reports the boards that lack a `registries.yaml` which other boards have, as a new card does.
 
-use k3s_server_base::formatting::one_line;
-use k3s_server_k3s::service::registries::{MISSING_FIX, RegistriesFile};
-
 use crate::conditions::condition::{Kind, Severity};
 use crate::conditions::tracker::Finding;
 use crate::rollout::RolloutBoard;
+use k3s_server_base::formatting::one_line;
+use k3s_server_k3s::service::registries::{MISSING_FIX, RegistriesFile};
 
 pub(crate) fn evaluate(boards: &[RolloutBoard]) -> Vec<Finding> {
     let Some(source) = boards.iter().find(|it| it.has_registries(RegistriesFile::Configured))

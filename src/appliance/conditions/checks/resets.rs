@@ -2,6 +2,11 @@
 
 use std::time::{Duration, SystemTime};
 
+use super::local_checks::FREE_SPACE_REMEDY;
+use crate::conditions::condition::{Kind, Severity};
+use crate::conditions::io_checks::SlowFacts;
+use crate::conditions::sections::MissingServers;
+use crate::conditions::tracker::Finding;
 use k3s_server_base::events::EventId;
 use k3s_server_base::formatting::{one_line, size, to_the_minute, unix};
 use k3s_server_base::proto::node::{Order, Reset};
@@ -11,12 +16,6 @@ use k3s_server_cluster::split_brain::orders;
 use k3s_server_cluster::split_brain::splits::{self, Split};
 use k3s_server_cluster::split_brain::waiting::WaitingPeer;
 use k3s_server_cluster::start_check::LackOfSpace;
-
-use super::local_checks::FREE_SPACE_REMEDY;
-use crate::conditions::condition::{Kind, Severity};
-use crate::conditions::io_checks::SlowFacts;
-use crate::conditions::sections::MissingServers;
-use crate::conditions::tracker::Finding;
 
 /// The time for which a past restore or quarantine is shown.
 const PAST_EVENT_SHOWN_FOR: Duration = Duration::from_hours(24);

@@ -2,10 +2,6 @@
 
 use std::time::Duration;
 
-use k3s_server_base::fix_steps::Fixable as _;
-use k3s_server_base::formatting::one_line;
-use k3s_server_base::timings::Timings;
-
 use super::operating_system;
 use crate::boards::ReportedBoard;
 use crate::conditions::condition::{Kind, Severity};
@@ -20,6 +16,9 @@ use crate::rollout::{
     MissCause, MissedUpgrade, Rollout, RolloutBoard, RolloutState, RolloutView, StepResult,
     WatchedStep,
 };
+use k3s_server_base::fix_steps::Fixable as _;
+use k3s_server_base::formatting::one_line;
+use k3s_server_base::timings::Timings;
 
 /// The time for which a rollout may wait between two steps without being reported.
 const WAITING_GRACE_PERIOD: Duration = Duration::from_secs(30);

@@ -1,11 +1,10 @@
 //! Advises on a risk that the defaults leave: an image that gets no updates.
 
-use k3s_server_base::fix_steps;
-use k3s_server_base::formatting::one_line;
-
 use crate::conditions::condition::{Kind, Severity};
 use crate::conditions::tracker::Finding;
 use crate::rollout::RolloutBoard;
+use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::one_line;
 
 const DAYS_WITHOUT_UPDATE_MAX: i64 = 60;
 

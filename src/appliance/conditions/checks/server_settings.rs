@@ -4,6 +4,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
+
+use super::missed_changes;
+use crate::boards::config_report::{FileReport, Refusal, RefusedServers, UnappliedSetting};
+use crate::boards::differences::{Difference, Differences, Lack};
+use crate::boards::{ReportSection, ReportedBoard};
+use crate::conditions::condition::{Kind, Severity};
+use crate::conditions::tracker::Finding;
+use crate::rollout::record::settled::Subject;
+use crate::rollout::{RolloutState, RolloutView};
 use k3s_server_base::formatting::one_line;
 use k3s_server_base::run_dir;
 use k3s_server_base::timings::Timings;
@@ -15,16 +25,6 @@ use k3s_server_k3s::shared_settings::shared_values::{self, SettingDigests};
 use k3s_server_settings::config::{CLUSTER_SERVERS, Config};
 use k3s_server_settings::config::{Comparison, keys};
 use k3s_server_settings::critical_flags::Flag;
-use serde::{Deserialize, Serialize};
-
-use super::missed_changes;
-use crate::boards::config_report::{FileReport, Refusal, RefusedServers, UnappliedSetting};
-use crate::boards::differences::{Difference, Differences, Lack};
-use crate::boards::{ReportSection, ReportedBoard};
-use crate::conditions::condition::{Kind, Severity};
-use crate::conditions::tracker::Finding;
-use crate::rollout::record::settled::Subject;
-use crate::rollout::{RolloutState, RolloutView};
 
 /// The time after a start in which the handover publishes K3s' own settings, and the server
 /// reports them.

@@ -2,15 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use crate::conditions::condition::{Kind, Severity};
+use crate::conditions::tracker::Finding;
+use crate::rollout::{RolloutBoard, RolloutView};
 use k3s_server_base::formatting::{one_line, shell_word};
 use k3s_server_k3s::objects::{find_stored, range_of};
 use k3s_server_settings::critical_flags::{ClusterFlags, Flag};
 use k3s_server_store::apply;
 use k3s_server_store::mvcc::{ReadTxn, StoreError};
-
-use crate::conditions::condition::{Kind, Severity};
-use crate::conditions::tracker::Finding;
-use crate::rollout::{RolloutBoard, RolloutView};
 
 /// The label of the DaemonSets that ServiceLB creates.
 const SERVICELB_LABEL: &str = "svccontroller.k3s.cattle.io/svcname";

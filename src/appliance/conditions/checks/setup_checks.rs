@@ -2,17 +2,16 @@
 
 use std::time::Duration;
 
-use k3s_server_base::formatting::one_line;
-use k3s_server_base::timings::Timings;
-use k3s_server_base::versions::OLDEST_PEER;
-use k3s_server_k3s::existing_config::conflicts;
-use k3s_server_k3s::worker::token_kind::WITH_AGENT_TOKEN;
-
 use crate::conditions::condition::{Kind, Severity};
 use crate::conditions::tracker::Finding;
 use crate::node_failure::NodesSeen;
 use crate::rollout::RolloutBoard;
 use crate::workers::{RefusedWorkers, name_taken_fix};
+use k3s_server_base::formatting::one_line;
+use k3s_server_base::timings::Timings;
+use k3s_server_base::versions::OLDEST_PEER;
+use k3s_server_k3s::existing_config::conflicts;
+use k3s_server_k3s::worker::token_kind::WITH_AGENT_TOKEN;
 
 /// The time that a new worker has for its first report.
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_mins(1);

@@ -5,15 +5,15 @@ use std::convert::Infallible;
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
-use k3s_server_base::formatting::{one_line, unix};
-use k3s_server_base::panics;
-use k3s_server_base::task_health::{TaskFailure, TaskFault, TaskHealth};
-use k3s_server_base::timings::Timings;
 use serde::{Deserialize, Serialize};
 
 use crate::boards::{ReportRegistry, ReportSection, ReportedBoard};
 use crate::conditions::condition::{Condition, Kind};
 use crate::conditions::tracker::{Finding, FindingTracker};
+use k3s_server_base::formatting::{one_line, unix};
+use k3s_server_base::panics;
+use k3s_server_base::task_health::{TaskFailure, TaskFault, TaskHealth};
+use k3s_server_base::timings::Timings;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 

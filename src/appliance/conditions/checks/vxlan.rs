@@ -3,15 +3,15 @@
 
 use std::time::Duration;
 
-use k3s_server_base::formatting::one_line;
-use k3s_server_base::run_dir;
-use k3s_server_base::timings::Timings;
-use k3s_server_k3s::generated_config::vxlan::{ENVIRONMENT_FILE, VxlanVariables};
 use serde::{Deserialize, Serialize};
 
 use crate::boards::{K3sHealth, K3sState, ReportSection, ReportedBoard};
 use crate::conditions::condition::Kind;
 use crate::conditions::tracker::Finding;
+use k3s_server_base::formatting::one_line;
+use k3s_server_base::run_dir;
+use k3s_server_base::timings::Timings;
+use k3s_server_k3s::generated_config::vxlan::{ENVIRONMENT_FILE, VxlanVariables};
 
 /// The time in which a server reports the variables of its latest handover.
 const GRACE_PERIOD: Duration = Duration::from_secs(20);

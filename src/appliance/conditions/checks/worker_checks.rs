@@ -3,9 +3,6 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use k3s_server_base::formatting::one_line;
-use k3s_server_base::timings::Timings;
-
 use super::local_checks::{
     crash_loop, ignored_settings, time_server_fix, too_hot, under_voltage, unset_clock, worn_card,
 };
@@ -14,6 +11,8 @@ use crate::boards::volume_jobs::unreachable_store_fix;
 use crate::conditions::condition::{Condition, Kind};
 use crate::conditions::tracker::Finding;
 use crate::rollout::RolloutBoard;
+use k3s_server_base::formatting::one_line;
+use k3s_server_base::timings::Timings;
 
 /// The grace period for a worker's clock. It is longer than a server's, so that a server with the
 /// wrong time is known first.

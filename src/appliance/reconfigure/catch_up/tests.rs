@@ -3,13 +3,6 @@
 use std::collections::BTreeSet;
 use std::time::UNIX_EPOCH;
 
-use k3s_server_k3s::BoardRole;
-use k3s_server_k3s::shared_settings::entries::BoardEntries;
-use k3s_server_k3s::shared_settings::shared_values::{self, K3sStart};
-use k3s_server_k3s::shared_settings::three_way::AppliedFile;
-use k3s_server_settings::config::{self, EnvVariables, MergedSettings};
-use k3s_server_settings::critical_flags::{ClusterFlags, Flag, FlagValue};
-
 use super::*;
 use crate::boards::K3sState;
 use crate::boards::differences::{Difference, Lack, Resolution};
@@ -24,6 +17,12 @@ use crate::rollout::{
     BoardState, EncryptStep, PassScope, Rollout, RolloutAction, RolloutBoard, RolloutPlan,
     RolloutState, RolloutView,
 };
+use k3s_server_k3s::BoardRole;
+use k3s_server_k3s::shared_settings::entries::BoardEntries;
+use k3s_server_k3s::shared_settings::shared_values::{self, K3sStart};
+use k3s_server_k3s::shared_settings::three_way::AppliedFile;
+use k3s_server_settings::config::{self, EnvVariables, MergedSettings};
+use k3s_server_settings::critical_flags::{ClusterFlags, Flag, FlagValue};
 
 const FIRST_DAY: &str = "kubelet-arg: [max-pods=100]";
 const APPLIED: &str = "kubelet-arg: [max-pods=200]";

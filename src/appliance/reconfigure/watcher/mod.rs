@@ -7,6 +7,17 @@ mod token_notice;
 use std::error::Error;
 use std::time::Duration;
 
+use super::apply::ApplySession;
+use super::catch_up::CatchUpTask;
+use super::hand_edits::{self, HandEdits};
+use super::preview::{CLUSTER_ADDRESS, ClusterSettings};
+use super::{records, rotation};
+use crate::boards::config_report::{FileReport, UnappliedSetting};
+use crate::boards::probe::FileQuery;
+use crate::boards::{ReportRegistry, record};
+use crate::rollout::RolloutCoordinator;
+use crate::rollout::leader::sequencing;
+use crate::rollout::record::settings::{SealedChange, SettingsChange};
 use k3s_server_base::env::threads::blocking;
 use k3s_server_base::proto::node::ChangeFlagRequest;
 use k3s_server_base::proto::node::admin_client::AdminClient;
@@ -20,18 +31,6 @@ use k3s_server_raft::{Node, Role};
 use k3s_server_settings::config::Config;
 use k3s_server_settings::critical_flags::{ClusterFlags, Flag};
 use k3s_server_store::apply;
-
-use super::apply::ApplySession;
-use super::catch_up::CatchUpTask;
-use super::hand_edits::{self, HandEdits};
-use super::preview::{CLUSTER_ADDRESS, ClusterSettings};
-use super::{records, rotation};
-use crate::boards::config_report::{FileReport, UnappliedSetting};
-use crate::boards::probe::FileQuery;
-use crate::boards::{ReportRegistry, record};
-use crate::rollout::RolloutCoordinator;
-use crate::rollout::leader::sequencing;
-use crate::rollout::record::settings::{SealedChange, SettingsChange};
 
 const INTERVAL: Duration = Duration::from_secs(5);
 

@@ -1,10 +1,9 @@
 //! Keeps the reported refusals of servers current.
 
-use k3s_server_base::types::unix_seconds;
-use k3s_server_settings::critical_flags::{ClusterFlags, Flag};
-
 use super::ConfigWatcher;
 use crate::boards::config_report::RefusedServers;
+use k3s_server_base::types::unix_seconds;
+use k3s_server_settings::critical_flags::{ClusterFlags, Flag};
 
 const RETRY_FIX: &str = "the cluster's critical flags have changed since, so run \
     `systemctl restart k3s-server` on that board, or switch it off and on";

@@ -3,10 +3,9 @@
 use std::fs;
 use std::time::Duration;
 
+use super::ConfigWatcher;
 use k3s_server_base::layout::TOKEN;
 use k3s_server_base::types::unix_seconds;
-
-use super::ConfigWatcher;
 
 /// The time for which a change of the token is reported.
 const TOKEN_NOTICE: Duration = Duration::from_hours(24);

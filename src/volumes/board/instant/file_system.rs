@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use k3s_server_base::hardware::{self, Mount};
 use sha2::{Digest as _, Sha256};
 
 use crate::model::failure::{Context as _, Result, VolumeFailureKind};
+use k3s_server_base::hardware::{self, Mount};
 
 /// The magic numbers of ext4, XFS, Btrfs, F2FS, ZFS and overlayfs.
 const FILE_SYSTEMS: [u32; 6] =

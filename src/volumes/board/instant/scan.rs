@@ -12,8 +12,6 @@ use std::thread;
 use std::time::Duration;
 
 use jiff::Timestamp;
-use k3s_server_base::env::host;
-use k3s_server_base::formatting::unix;
 use rustix::fs::{Mode, OFlags, RawDir, ResolveFlags, SeekFrom};
 use serde::Deserialize;
 
@@ -24,6 +22,8 @@ use crate::board::memory;
 use crate::model::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
 use crate::model::snapshot_paths::VOLUME;
 use crate::model::snapshot_paths::exclude_pattern;
+use k3s_server_base::env::host;
+use k3s_server_base::formatting::unix;
 
 const NANOS: i64 = 1_000_000_000;
 

@@ -18,8 +18,6 @@ use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use k3s_server_base::env::host;
-use k3s_server_base::formatting::{size, unix};
 use rustix::fs::{Advice, FallocateFlags, SeekFrom};
 use rustix::io::Errno;
 
@@ -27,6 +25,8 @@ use super::block_hash::{BlockHash, BlockHasher};
 use super::file_system::{FreeSpace, mount_identity, remove_tree};
 use crate::model::card_space::{PRUNE_IMAGES, RESERVE_PERCENT};
 use crate::model::failure::{Context as _, Result};
+use k3s_server_base::env::host;
+use k3s_server_base::formatting::{size, unix};
 
 /// The unit in which a file is compared with its hashes, and the unit in which a copy is written.
 const BLOCK: usize = 64 << 10;

@@ -3,17 +3,16 @@
 use std::task::Poll;
 use std::time::Duration;
 
-use k3s_server_appliance::boards::ReportedBoard;
-use k3s_server_appliance::conditions::{VolumeReport, limit_per_kind};
-use k3s_server_appliance::feature_client::{FeatureClient, KeyWatch};
-use k3s_server_base::proto::etcdserverpb::WatchResponse;
-use k3s_server_base::proto::mvccpb::event::EventType;
-
 use super::reading::BoundedState;
 use crate::model::failure::Result;
 use crate::model::routine_writes::{self, WriteEffect};
 use crate::model::state::{PREFIXES, VolumeHost};
 use crate::rules::report;
+use k3s_server_appliance::boards::ReportedBoard;
+use k3s_server_appliance::conditions::{VolumeReport, limit_per_kind};
+use k3s_server_appliance::feature_client::{FeatureClient, KeyWatch};
+use k3s_server_base::proto::etcdserverpb::WatchResponse;
+use k3s_server_base::proto::mvccpb::event::EventType;
 
 /// The seconds after which a report is computed again although only the time has changed.
 const REPORT_AGE_MAX: u64 = 30;

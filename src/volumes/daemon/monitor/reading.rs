@@ -1,15 +1,14 @@
 //! Reads the state one object at a time, within a fixed amount of memory.
 
+use crate::model::failure::{Context as _, Result};
+use crate::model::records::RECORD_PREFIX;
+use crate::model::state::{ClaimFacts, OWN_PREFIX, Volume, VolumeClusterState};
 use k3s_server_appliance::boards::ReportedBoard;
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_k3s::objects::Object as _;
 use k3s_server_k3s::objects::memory::{ENTRY_BYTES, LeftOut, MemoryShare};
 use k3s_server_k3s::objects::schema::{NodeObject, PersistentVolume, PersistentVolumeClaim};
 use k3s_server_k3s::objects::view::{DatastoreView, KeySpan};
-
-use crate::model::failure::{Context as _, Result};
-use crate::model::records::RECORD_PREFIX;
-use crate::model::state::{ClaimFacts, OWN_PREFIX, Volume, VolumeClusterState};
 
 /// The memory for the objects of each kind. Half of it holds about 1,500 ordinary volumes, or 5,000
 /// claims.

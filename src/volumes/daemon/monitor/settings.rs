@@ -3,10 +3,10 @@
 
 use std::path::PathBuf;
 
-use k3s_server_settings::config::{Config, S3Texts};
 use serde::{Deserialize, Serialize};
 
 use crate::model::secrets::StoreFacts;
+use k3s_server_settings::config::{Config, S3Texts};
 
 #[derive(Clone, Serialize, Deserialize)]
 pub struct MonitorSettings {

@@ -16,12 +16,11 @@ mod tests;
 use std::fmt;
 use std::time::Duration;
 
-use k3s_server_base::proto::etcdserverpb::TxnRequest;
-use k3s_server_k3s::objects::{self, ObjectChange};
-
 use crate::model::records::LastCopyResult;
 use crate::model::state::{ClaimFacts, Volume, VolumeClusterState};
 use crate::rules::{last_copy, schedule};
+use k3s_server_base::proto::etcdserverpb::TxnRequest;
+use k3s_server_k3s::objects::{self, ObjectChange};
 
 /// The longest time for which the directory of a released volume stays.
 pub const DEADLINE: Duration = Duration::from_mins(30);

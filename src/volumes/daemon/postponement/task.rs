@@ -8,6 +8,13 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use tokio::task::JoinSet;
+
+use super::{DEADLINE, Step, next_step};
+use crate::daemon::monitor::reading::BoundedState;
+use crate::model::failure::{Context as _, Result};
+use crate::model::records::BackupPolicy;
+use crate::model::state::{Volume, VolumeClusterState};
 use k3s_server_appliance::boards::record;
 use k3s_server_appliance::feature_client::{FeatureClient, KeyWatch};
 use k3s_server_base::env::{Clock, host};
@@ -18,13 +25,6 @@ use k3s_server_base::task_health;
 use k3s_server_base::timings::Timings;
 use k3s_server_k3s::objects::Object as _;
 use k3s_server_k3s::objects::schema::{PersistentVolume, PersistentVolumeClaim};
-use tokio::task::JoinSet;
-
-use super::{DEADLINE, Step, next_step};
-use crate::daemon::monitor::reading::BoundedState;
-use crate::model::failure::{Context as _, Result};
-use crate::model::records::BackupPolicy;
-use crate::model::state::{Volume, VolumeClusterState};
 
 /// The time between two looks while a last copy or a write is due, and while a pod still uses a
 /// deleted claim.

@@ -2,15 +2,6 @@
 
 use std::time::Duration;
 
-use k3s_server_base::proto::etcdserverpb::TxnRequest;
-use k3s_server_base::proto::etcdserverpb::request_op::Request;
-use k3s_server_base::proto::mvccpb::KeyValue;
-use k3s_server_k3s::objects::schema::{
-    NodeObject, ObjectCondition, OwnerReference, PersistentVolume, PersistentVolumeClaim, Time,
-};
-use k3s_server_k3s::objects::volume::PROVISIONED_BY;
-use k3s_server_k3s::objects::{Object as _, stored as samples, volume as edits};
-
 use super::{DEADLINE, Ending, Obstacle, Step, next_step};
 use crate::model::annotations::BACKUP;
 use crate::model::failure::VolumeFailureKind;
@@ -21,6 +12,14 @@ use crate::rules::restore::deleted::{self, Completeness, EarlierData, MissingDat
 use crate::rules::{choice, jobs, report, schedule};
 use crate::state_tests::{HOSTNAME, SELECTED, stored, volume};
 use crate::tests;
+use k3s_server_base::proto::etcdserverpb::TxnRequest;
+use k3s_server_base::proto::etcdserverpb::request_op::Request;
+use k3s_server_base::proto::mvccpb::KeyValue;
+use k3s_server_k3s::objects::schema::{
+    NodeObject, ObjectCondition, OwnerReference, PersistentVolume, PersistentVolumeClaim, Time,
+};
+use k3s_server_k3s::objects::volume::PROVISIONED_BY;
+use k3s_server_k3s::objects::{Object as _, stored as samples, volume as edits};
 
 const NAME: &str = "data";
 const CLAIM: &str = "home/data";

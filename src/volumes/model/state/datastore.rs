@@ -1,6 +1,10 @@
 //! Reads the state from the datastore, and commits transactions.
 
 use bytes::Bytes;
+use tonic::transport::Channel;
+
+use super::{PREFIXES, Volume, VolumeClusterState};
+use crate::model::failure::{Context as _, Result};
 use k3s_server_appliance::boards;
 use k3s_server_base::env::host;
 use k3s_server_base::formatting::unix;
@@ -13,11 +17,6 @@ use k3s_server_cluster::client::ClientTarget;
 use k3s_server_k3s::objects::schema::{Deployment, Pod, StatefulSet};
 use k3s_server_k3s::objects::view::{DatastoreView, KeySpan};
 use k3s_server_k3s::objects::{self, Consistency, Object as _};
-use tonic::transport::Channel;
-
-use super::decoding::boards;
-use super::{PREFIXES, Volume, VolumeClusterState};
-use crate::model::failure::{Context as _, Result};
 
 const RESPONSE_BYTES_MAX: usize = 64 << 20;
 

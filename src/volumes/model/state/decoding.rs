@@ -2,17 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use k3s_server_appliance::boards::record::{self, ClusterRecord};
-use k3s_server_appliance::boards::volume_jobs::VolumeJobs;
-use k3s_server_appliance::boards::{self, ReportedBoard, silence};
-use k3s_server_appliance::rollout::{BoardState, RolloutReport, RolloutView};
-use k3s_server_base::proto::mvccpb::KeyValue;
-use k3s_server_k3s::objects::Object as _;
-use k3s_server_k3s::objects::schema::{
-    NodeObject, PersistentVolume, PersistentVolumeClaim, Pod, Workload,
-};
-
-use super::{ClaimFacts, NO_NODE, Omission, Volume, VolumeClusterState, VolumeHost};
+use super::{ClaimFacts, NO_NODE, OWN_PREFIX, Omission, Volume, VolumeClusterState, VolumeHost};
 use crate::model::annotations::{BackupAnnotations, about_backups};
 use crate::model::failure::{Context as _, Result};
 use crate::model::pods::ClaimUser;
@@ -22,6 +12,15 @@ use crate::model::records::{
     SURVEY_PREFIX, SurveyRequest,
 };
 use crate::model::secrets::SealedKeyring;
+use k3s_server_appliance::boards::record::{self, ClusterRecord};
+use k3s_server_appliance::boards::volume_jobs::VolumeJobs;
+use k3s_server_appliance::boards::{ReportedBoard, silence};
+use k3s_server_appliance::rollout::{BoardState, RolloutReport, RolloutView};
+use k3s_server_base::proto::mvccpb::KeyValue;
+use k3s_server_k3s::objects::Object as _;
+use k3s_server_k3s::objects::schema::{
+    NodeObject, PersistentVolume, PersistentVolumeClaim, Pod, Workload,
+};
 
 impl VolumeClusterState {
     /// Builds the state from the keys below [`PREFIXES`] and from the servers' reports.

@@ -10,6 +10,16 @@ use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use crate::model::annotations::{BACKUP, InvalidAnnotation, PLAIN_CARDS};
+use crate::model::failure::{Context as _, Result, VolumeFailure};
+use crate::model::pods::ClaimUser;
+use crate::model::protocol::CopyOptions;
+use crate::model::records::{
+    BackupPolicy, BackupTarget, BoardSurvey, CardUsage, CrowdedTargets, RECORD_PREFIX, Repository,
+    SurveyRequest, VolumeDirectory, VolumeRecord,
+};
+use crate::model::repository_names;
+use crate::model::secrets::{SealedKeyring, StoreFacts};
 use k3s_server_appliance::boards::record::{self, swapping_at};
 use k3s_server_appliance::rollout::RegisteredWorkers;
 use k3s_server_base::formatting::one_line;
@@ -17,18 +27,6 @@ use k3s_server_base::proto::etcdserverpb::TxnRequest;
 use k3s_server_base::proto::mvccpb::KeyValue;
 use k3s_server_k3s::objects::schema::{NodeObject, PersistentVolume, PersistentVolumeClaim};
 use k3s_server_k3s::objects::{self, Object as _};
-
-use self::decoding::revision;
-use crate::model::annotations::InvalidAnnotation;
-use crate::model::failure::{Context as _, Result, VolumeFailure};
-use crate::model::pods::ClaimUser;
-use crate::model::protocol::CopyOptions;
-use crate::model::records::{
-    BackupPolicy, BackupTarget, BoardSurvey, CardUsage, CrowdedTargets, Repository, SurveyRequest,
-    VolumeDirectory, VolumeRecord,
-};
-use crate::model::repository_names;
-use crate::model::secrets::{SealedKeyring, StoreFacts};
 
 pub use datastore::commit;
 pub(crate) use datastore::{KeysRead, commit_on};

@@ -1,13 +1,11 @@
 //! Queries the passwords of the backups and their pending changes.
 
-use k3s_server_appliance::boards::record::{self, swapping};
-use k3s_server_base::proto::etcdserverpb::TxnRequest;
-use k3s_server_k3s::objects::Object as _;
-
 use super::VolumeClusterState;
-use crate::model::failure::{Context as _, Result, VolumeFailure};
+use crate::model::failure::{Result, VolumeFailure};
 use crate::model::records::{BackupPolicy, BackupTarget};
 use crate::model::secrets::{ClusterKey, Keyring, PendingChange, SealedKeyring};
+use k3s_server_appliance::boards::record::swapping;
+use k3s_server_base::proto::etcdserverpb::TxnRequest;
 
 impl VolumeClusterState {
     /// Returns the passwords of the repositories.

@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use k3s_server_base::proto::etcdserverpb::TxnRequest;
-
 use super::deletable::{self, CardRepository, FirstDayCopy};
 use super::notes::PruningNotes;
 use super::refusal::{Bound, LargestCopy, Refusal};
@@ -14,6 +12,7 @@ use crate::model::records::{BackupTarget, Repository, SpaceRequest, SpaceStage, 
 use crate::model::state::{Volume, VolumeClusterState};
 use crate::rules::changes::VolumeChanges;
 use crate::rules::{new_volumes, schedule};
+use k3s_server_base::proto::etcdserverpb::TxnRequest;
 
 /// The seconds for which granted space is kept for its backup.
 const GRANT_SECONDS: u64 = 3_600;

@@ -1,14 +1,13 @@
 //! Words the failure of a backup for which a card has no space, and its fix.
 
-use k3s_server_base::fix_steps;
-use k3s_server_base::formatting::{one_line, size};
-
 use crate::model::annotations::EXCLUDE;
 use crate::model::card_space::{CardSpace, PRUNE_IMAGES, RESERVE_PERCENT};
 use crate::model::failure::{SECOND_TARGET_STEPS, VolumeFailure, VolumeFailureKind};
 use crate::model::records::BackupTarget;
 use crate::model::state::{Volume, VolumeClusterState};
 use crate::rules::old_copies::{self, OldData};
+use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::{one_line, size};
 
 /// The rule that a backup would break.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,9 +1,6 @@
 //! Tests single decisions on the card of `pi-2`, which has 300 GB and so a limit of 100 GB.
 //! `year_tests` runs them all together.
 
-use k3s_server_base::proto::etcdserverpb::request_op::Request;
-use k3s_server_base::proto::mvccpb::KeyValue;
-
 use super::{MeasuredCard, PruningNotes, plan};
 use crate::model::card_space::CardSpace;
 use crate::model::failure::VolumeFailure;
@@ -12,6 +9,8 @@ use crate::model::records::{BackupTarget, Generation, Repository, SpaceRequest, 
 use crate::model::state::{Volume, VolumeClusterState};
 use crate::rules::{new_volumes, retention, schedule};
 use crate::tests;
+use k3s_server_base::proto::etcdserverpb::request_op::Request;
+use k3s_server_base::proto::mvccpb::KeyValue;
 
 const GB: u64 = 1_000_000_000;
 const HOUR: i64 = 3_600;

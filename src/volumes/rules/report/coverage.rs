@@ -4,10 +4,6 @@
 
 use std::collections::BTreeSet;
 
-use k3s_server_appliance::conditions::{Kind, Severity};
-use k3s_server_base::fix_steps;
-use k3s_server_base::formatting::{one_line, size};
-
 use super::problem::Problem;
 use crate::model::annotations::InvalidAnnotation;
 use crate::model::records::BackupTarget;
@@ -15,6 +11,9 @@ use crate::model::state::{Omission, Volume, VolumeClusterState, VolumeHost};
 use crate::rules::old_copies::OldCopy;
 use crate::rules::policy::{self, PolicyChange};
 use crate::rules::restore::advice;
+use k3s_server_appliance::conditions::{Kind, Severity};
+use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::{one_line, size};
 
 /// The number of volumes with old copies above which their records are a warning.
 const OLD_VOLUMES_MAX: usize = 2_000;

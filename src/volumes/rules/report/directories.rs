@@ -3,10 +3,6 @@
 
 use std::collections::BTreeMap;
 
-use k3s_server_appliance::conditions::{Kind, Severity};
-use k3s_server_base::fix_steps;
-use k3s_server_base::formatting::{size, to_the_minute};
-
 use super::problem::Problem;
 use crate::model::failure::{Result, VolumeFailure};
 use crate::model::records::{DirectoryState, HoldScope};
@@ -17,6 +13,9 @@ use crate::rules::restore::command::{RestoreCommand, undelete_command};
 use crate::rules::restore::plan::RestoreProgress;
 use crate::rules::restore::selection::is_established;
 use crate::rules::{apps, changes, old_copies, survey};
+use k3s_server_appliance::conditions::{Kind, Severity};
+use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::{size, to_the_minute};
 
 /// The time for which a new volume that is reserved for a claim may lack its directory.
 const PREPARATION_SECONDS: u64 = 10 * 60;

@@ -7,13 +7,6 @@ mod problem;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use k3s_server_appliance::boards::volume_jobs::unreachable_store_fix;
-use k3s_server_appliance::conditions::{
-    CardCopies, Kind, Severity, VolumeCopy, VolumeOverview, VolumeReport,
-};
-use k3s_server_base::fix_steps;
-use k3s_server_base::formatting::{one_line, to_the_minute};
-
 use self::problem::Problem;
 use crate::model::failure::{SECOND_TARGET_STEPS, VolumeFailure, VolumeFailureKind};
 use crate::model::records::{BackupPolicy, BackupTarget, FOUND_WITHOUT_VOLUME, Repository};
@@ -22,6 +15,12 @@ use crate::rules::activity::{INTERRUPT, RunningJob};
 use crate::rules::old_copies::{self, OldCopy};
 use crate::rules::restore::advice;
 use crate::rules::{choice, last_copy, new_volumes, policy, schedule};
+use k3s_server_appliance::boards::volume_jobs::unreachable_store_fix;
+use k3s_server_appliance::conditions::{
+    CardCopies, Kind, Severity, VolumeCopy, VolumeOverview, VolumeReport,
+};
+use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::{one_line, to_the_minute};
 
 /// The longest time that a backup may be late, in seconds. It covers a reboot and two retries.
 const GRACE_MAX: u32 = 3_600;

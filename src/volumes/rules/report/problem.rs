@@ -3,11 +3,10 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::model::state::{NO_NODE, Volume, VolumeClusterState};
 use k3s_server_appliance::conditions::{Condition, Finding, Kind, Severity};
 use k3s_server_base::fix_steps;
 use k3s_server_base::formatting::one_line;
-
-use crate::model::state::{NO_NODE, Volume, VolumeClusterState};
 
 /// One problem of a volume, of a board or of the cluster.
 pub(super) struct Problem {

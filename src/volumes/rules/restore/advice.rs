@@ -1,13 +1,12 @@
 //! Words the alternatives of a restore as commands that work as they are printed.
 
-use k3s_server_base::fix_steps::{self, quoted};
-
 use super::command::RestoreCommand;
 use crate::model::failure::{SECOND_TARGET_STEPS, VolumeFailure, VolumeFailureKind};
 use crate::model::records::{BackupTarget, HoldScope, VolumeDirectory};
 use crate::model::state::{Volume, VolumeClusterState};
 use crate::rules::apps;
 use crate::rules::choice::{self, Candidate, Choice, Source};
+use k3s_server_base::fix_steps::{self, quoted};
 
 /// The number of alternatives in one fix. `volume list CLAIM` shows all data.
 const OFFERS_MAX: usize = 10;

@@ -3,11 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
-use k3s_server_base::fix_steps::{self, quoted};
-
 use crate::model::failure::{Result, VolumeFailure};
 use crate::model::records::{Generation, HoldScope};
 use crate::model::state::{Volume, VolumeClusterState};
+use k3s_server_base::fix_steps::{self, quoted};
 
 /// The operator's choice of a generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

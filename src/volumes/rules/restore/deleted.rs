@@ -3,11 +3,6 @@
 //! Such a volume has its old name, and so its record and its copies. It then equals a volume on a
 //! new card: its directory is missing, and a restore of missing volumes fills it.
 
-use k3s_server_base::proto::mvccpb::KeyValue;
-use k3s_server_data::backup::continuity;
-use k3s_server_k3s::objects::schema::PersistentVolume;
-use k3s_server_k3s::objects::{self, Object as _};
-
 use super::advice::VolumeRestore;
 use super::command::RestoreCommand;
 use crate::model::failure::{Result, VolumeFailure};
@@ -16,6 +11,10 @@ use crate::model::records::{Generation, LastCopyResult};
 use crate::model::state::{Volume, VolumeClusterState};
 use crate::rules::choice::{self, Candidate, Choice, LiveDirectory};
 use crate::rules::last_copy;
+use k3s_server_base::proto::mvccpb::KeyValue;
+use k3s_server_data::backup::continuity;
+use k3s_server_k3s::objects::schema::PersistentVolume;
+use k3s_server_k3s::objects::{self, Object as _};
 
 /// The data that a volume without a directory gets.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -6,10 +6,6 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use k3s_server_base::fix_steps;
-use k3s_server_base::formatting::span;
-use k3s_server_k3s::objects::schema::PodSpec;
-
 use super::advice::{self, VolumeRestore};
 use super::command::{RestoreIntent, existing};
 use super::selection::SelectedData;
@@ -19,6 +15,9 @@ use crate::model::records::{BackupTarget, DirectoryState, RestoreBasis, RestoreO
 use crate::model::state::{Volume, VolumeClusterState, VolumeHost};
 use crate::rules::choice::{self, Candidate, Source};
 use crate::rules::{apps, jobs, schedule};
+use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::span;
+use k3s_server_k3s::objects::schema::PodSpec;
 
 /// What a command has done for an app.
 #[derive(Clone, Debug, Default)]

@@ -4,13 +4,12 @@ use std::cmp::Reverse;
 use std::fmt;
 use std::str::FromStr;
 
-use k3s_server_base::fix_steps::{self, quoted};
-
 use super::command::{self, GenerationChoice};
 use crate::model::failure::{Result, VolumeFailure};
 use crate::model::snapshot_paths::{VOLUME, exclude_pattern};
 use crate::model::state::VolumeClusterState;
 use crate::rules::choice::{self, Candidate};
+use k3s_server_base::fix_steps::{self, quoted};
 
 /// A path below the top of a volume, or that top itself. No character in it has a special meaning.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -15,14 +15,13 @@ mod proofs;
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use k3s_server_data::backup::continuity;
-
 use crate::model::failure::{VolumeFailure, VolumeFailureKind};
+use crate::model::history;
 use crate::model::protocol::Retention;
 use crate::model::records::{BackupPolicy, BackupTarget, Generation, Repository, VolumeAction};
 use crate::model::state::{Volume, VolumeClusterState};
-use crate::model::{generations, history};
 use crate::rules::{apps, choice};
+use k3s_server_data::backup::continuity;
 
 pub use proofs::{DeletableRepository, DeletableSnapshots, ForgottenDirectory};
 

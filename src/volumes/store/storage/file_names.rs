@@ -1,11 +1,8 @@
 //! The names of the files in a restic repository.
 
-use std::io::{Read as _, Seek as _};
-use std::os::unix::fs::MetadataExt as _;
+use std::io::Read as _;
 
 use sha2::{Digest as _, Sha256};
-
-use crate::model::failure::Context as _;
 
 /// A type of file in a repository.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,7 +40,7 @@ impl RepositoryFileKind {
 pub(in crate::store) struct RepositoryFile {
     pub(in crate::store) kind: RepositoryFileKind,
     /// The SHA-256 of the content; empty for the configuration.
-    hash: String,
+    pub(super) hash: String,
 }
 
 pub(super) const CONFIG: RepositoryFile =

@@ -2,19 +2,12 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read as _, Seek as _, SeekFrom};
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
 use std::time::Instant;
 
 use http::StatusCode;
-use k3s_server_base::env::pieces::{PIECE_BYTES, PieceWriter};
-use k3s_server_base::env::{host, small_file};
-use k3s_server_cluster::client::block_on;
-use k3s_server_data::backup::s3::BucketError;
-use k3s_server_data::backup::s3::objects::ObjectFolder;
-use k3s_server_settings::config::S3;
 use sha2::Digest as _;
 
 use super::FILE_BYTES_MAX;
@@ -23,6 +16,11 @@ use crate::board::instant::FreeSpace;
 use crate::model::failure::{Context as _, Result, VolumeFailure, VolumeFailureKind};
 use crate::rules::old_copies::TargetSpace;
 use crate::store::index_space;
+use k3s_server_base::env::pieces::{PIECE_BYTES, PieceWriter};
+use k3s_server_base::env::{host, small_file};
+use k3s_server_cluster::client::block_on;
+use k3s_server_data::backup::s3::BucketError;
+use k3s_server_data::backup::s3::objects::ObjectFolder;
 
 /// The share of a disk that data leaves free. Other files may use it, because a pruning has to
 /// write an index before it can free space.

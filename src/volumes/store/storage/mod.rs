@@ -13,15 +13,13 @@ mod files;
 mod target;
 
 use std::fs;
-use std::io::{Read as _, Seek as _};
+use std::io::Read as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use k3s_server_settings::config::S3;
-use sha2::Digest as _;
 
 use self::file_names::CONFIG;
 use self::files::{Files, check_disk_space, if_found};
@@ -30,6 +28,7 @@ use super::index_space;
 use crate::model::failure::{Context as _, Result, VolumeFailure};
 use crate::model::generations;
 use crate::rules::retention::DeletableRepository;
+use k3s_server_settings::config::S3;
 
 pub(super) use file_names::{RepositoryFile, RepositoryFileKind};
 

@@ -2,15 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{Read as _, Seek as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use k3s_server_base::fix_steps::quoted_path;
-use k3s_server_data::backup::s3::objects::ObjectFolder;
-use k3s_server_k3s::storage::backup_target;
-use k3s_server_settings::config::{S3, is_file_name};
 use sha2::Digest as _;
 
 use super::file_names::{CONFIG, RepositoryFileKind, is_hash};
@@ -20,6 +15,10 @@ use crate::model::failure::{Context as _, Result, VolumeFailure};
 use crate::model::{generations, repository_names, store_location};
 use crate::rules::old_copies::TargetSpace;
 use crate::rules::trial;
+use k3s_server_base::fix_steps::quoted_path;
+use k3s_server_data::backup::s3::objects::ObjectFolder;
+use k3s_server_k3s::storage::backup_target;
+use k3s_server_settings::config::{S3, is_file_name};
 
 fn checked(volume: &str) -> Result<&str> {
     let invalid = || VolumeFailure::other(format!("{volume:?} cannot be the name of a repository"));

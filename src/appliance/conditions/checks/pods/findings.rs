@@ -3,10 +3,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use k3s_server_base::fix_steps;
-use k3s_server_base::formatting::{one_line, shell_word};
-use k3s_server_base::timings::Timings;
-
 use super::cause::{NodeProblem, OUT_OF_SERVICE, WaitCause};
 use super::list::PodList;
 use super::watch::{PodFacts, WaitingPod};
@@ -15,6 +11,9 @@ use crate::conditions::condition::Kind;
 use crate::conditions::tracker::Finding;
 use crate::conditions::volumes::VolumeReport;
 use crate::rollout::RolloutView;
+use k3s_server_base::fix_steps;
+use k3s_server_base::formatting::{one_line, shell_word};
+use k3s_server_base::timings::Timings;
 
 /// The time that a pod gets to start, apart from pulling its images, before it is mentioned.
 const START_TIME: Duration = Duration::from_mins(2);
@@ -38,7 +37,7 @@ fn is_late(pod: &WaitingPod, now: Instant) -> bool {
 }
 
 /// Returns the pods that crash or wait for a reason of their own.
-pub(in crate::conditions) fn failing_apps(facts: &PodFacts, now: Instant) -> PodList {
+pub(crate) fn failing_apps(facts: &PodFacts, now: Instant) -> PodList {
     let is_failing = |pod: &&WaitingPod| {
         pod.cause == WaitCause::AppFails || (pod.cause == WaitCause::AppWaits && is_late(pod, now))
     };
@@ -46,7 +45,7 @@ pub(in crate::conditions) fn failing_apps(facts: &PodFacts, now: Instant) -> Pod
 }
 
 /// Returns the findings for the pods that wait because of a board or a local volume.
-pub(in crate::conditions) fn evaluate(
+pub(crate) fn evaluate(
     facts: &PodFacts,
     view: &RolloutView,
     volumes: &VolumeReport,

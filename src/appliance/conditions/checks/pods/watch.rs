@@ -5,12 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
 use bytes::Bytes;
-use k3s_server_base::proto::mvccpb::KeyValue;
-use k3s_server_k3s::objects::Object as _;
-use k3s_server_k3s::objects::memory::{ENTRY_BYTES, LeftOut, MemoryShare};
-use k3s_server_k3s::objects::progress::{ObjectEvent, PodProgress, ProgressStatus};
-use k3s_server_k3s::objects::schema::{NodeObject, PersistentVolume, PersistentVolumeClaim, Pod};
-use k3s_server_k3s::objects::view::{DatastoreView, KeySpan, RangeSource, ReadError};
 use prost::Message as _;
 
 use super::cause::{self, LocalClaim, NodeProblem, OUT_OF_SERVICE, PROGRESS_EVENTS, WaitCause};
@@ -18,6 +12,12 @@ use super::nodes::NodeCache;
 use crate::conditions::checks::kubernetes::{board_of, has_k3s, is_down};
 use crate::node_failure::{CLAIMS_MAX, NodesSeen, ObjectLookup};
 use crate::rollout::RolloutBoard;
+use k3s_server_base::proto::mvccpb::KeyValue;
+use k3s_server_k3s::objects::Object as _;
+use k3s_server_k3s::objects::memory::{ENTRY_BYTES, LeftOut, MemoryShare};
+use k3s_server_k3s::objects::progress::{ObjectEvent, PodProgress, ProgressStatus};
+use k3s_server_k3s::objects::schema::{NodeObject, PersistentVolume, PersistentVolumeClaim, Pod};
+use k3s_server_k3s::objects::view::{DatastoreView, KeySpan, RangeSource, ReadError};
 
 /// The memory for what is kept of all pods. Half of it holds more than 10,000 ordinary ones.
 const PODS_BYTES_MAX: usize = 12 << 20;
@@ -53,13 +53,13 @@ pub(super) struct WaitingPod {
 
 /// The result of one check.
 #[derive(Clone, Debug, Default)]
-pub(in crate::conditions) struct PodFacts {
+pub(crate) struct PodFacts {
     pub(super) waiting: Vec<WaitingPod>,
     /// The ready Nodes that refuse new pods, each with the type of its condition.
     pub(super) pressures: Vec<(String, String)>,
     /// The ready Nodes that still have the operator's taint for a lost board.
     pub(super) out_of_service: Vec<String>,
-    pub(in crate::conditions) left_out: LeftOut,
+    pub(crate) left_out: LeftOut,
 }
 
 /// The state of a pod at its last check.
@@ -88,7 +88,7 @@ impl KnownPod {
 
 /// The state between two checks.
 #[derive(Debug, Default)]
-pub(in crate::conditions) struct PodWatch {
+pub(crate) struct PodWatch {
     /// The known pods, by key.
     pods: BTreeMap<Bytes, KnownPod>,
     nodes: NodeCache,
@@ -107,7 +107,7 @@ struct ClusterState<'a> {
 
 impl PodWatch {
     /// Checks all pods. Blocks.
-    pub(in crate::conditions) fn check(
+    pub(crate) fn check(
         &mut self,
         datastore: &dyn RangeSource,
         seen: &NodesSeen,

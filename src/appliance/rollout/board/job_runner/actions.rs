@@ -3,21 +3,22 @@
 use std::io;
 use std::time::Duration;
 
+use super::{DIRECTORY, JobRunner, UNFINISHED, UnfinishedJob, boot};
+use crate::rollout::board::boot_packages;
+use crate::rollout::board::cordon::{cordon, uncordon};
+use crate::rollout::board::exits::Exits;
+use crate::rollout::board::network_check::NetworkTests;
+use crate::rollout::board::observer::Observer;
+use crate::rollout::board::step_check::{self, Answer, Before, Observation};
+use crate::rollout::record::action::{ActionHandler, FollowUp, JobContext, NodeName};
+use crate::rollout::record::error::REVERTED;
+use crate::rollout::record::job::{JobOrder, JobOutcome, JobTask};
 use k3s_server_base::timings::Timings;
 use k3s_server_cluster::token::Token;
 use k3s_server_host::systemctl;
 use k3s_server_k3s::node_sync::drain::{Drain, DrainError};
 use k3s_server_k3s::repair::flannel_subnet::has_run_flannel;
 use k3s_server_k3s::service::kubectl::Kubectl;
-
-use super::{JobRunner, UNFINISHED, UnfinishedJob, boot};
-use crate::rollout::board::boot_packages;
-use crate::rollout::board::exits::Exits;
-use crate::rollout::board::network_check::NetworkTests;
-use crate::rollout::board::observer::Observer;
-use crate::rollout::board::step_check::{self, Answer, Before, Observation};
-use crate::rollout::record::action::{ActionHandler, FollowUp, JobContext, NodeName};
-use crate::rollout::record::job::{JobOrder, JobOutcome, JobTask};
 
 /// The time for which a cordon or an uncordon is retried, because Kubernetes may be electing its
 /// leaders. It is well below the time after which the leader delegates the job to another server: a

@@ -19,20 +19,11 @@ use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
 
-use k3s_server_base::env::{Env, kept_file, small_file};
-use k3s_server_cluster::client::block_on;
-use k3s_server_host::root_requests::RootRequest;
-use k3s_server_host::systemctl;
-use k3s_server_k3s::existing_config::effective::EffectiveConfig;
-use k3s_server_k3s::repair::flannel_subnet::has_run_flannel;
-use k3s_server_k3s::service::program;
-use k3s_server_k3s::worker::agent_password;
-use k3s_server_k3s::{K3sPaths, test_pod};
-use k3s_server_settings::config::Config;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use self::units::{first_unsteady, k3s_unit, steady_time};
+use super::certificates;
 use super::hung_job;
 use super::mailbox::FileMailbox;
 use super::pod_check::PodCheck;
@@ -44,6 +35,16 @@ use crate::rollout::record::encryption_keys::EncryptionKeys;
 use crate::rollout::record::job::{
     JobFailure, JobOrder, JobOutcome, JobState, JobTask, RootFacts, RootState,
 };
+use k3s_server_base::env::{Env, kept_file, small_file};
+use k3s_server_cluster::client::block_on;
+use k3s_server_host::root_requests::RootRequest;
+use k3s_server_host::systemctl;
+use k3s_server_k3s::existing_config::effective::EffectiveConfig;
+use k3s_server_k3s::repair::flannel_subnet::has_run_flannel;
+use k3s_server_k3s::service::program;
+use k3s_server_k3s::worker::agent_password;
+use k3s_server_k3s::{K3sPaths, test_pod};
+use k3s_server_settings::config::Config;
 
 /// Root's state directory, which holds the running job and the outcome of the last one.
 const DIRECTORY: &str = k3s_server_base::state_dir::TURN;

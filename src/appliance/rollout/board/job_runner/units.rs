@@ -4,14 +4,13 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use super::{JobRunner, POLL};
+use crate::boards::kubelet_uptime::KubeletUptime;
+use crate::rollout::board::exits::Exits;
 use k3s_server_base::run_dir;
 use k3s_server_base::timings::Timings;
 use k3s_server_host::systemctl::{self, UnitState};
 use k3s_server_k3s::service::program;
-
-use super::{JobRunner, POLL};
-use crate::boards::kubelet_uptime::KubeletUptime;
-use crate::rollout::board::exits::Exits;
 
 /// The unit's variable for the number of seconds that K3s must stay ready. K3s notifies systemd
 /// before its kubelet and its network have started, and those can still make it exit.
@@ -84,7 +83,7 @@ pub(super) fn steady_time() -> Duration {
 }
 
 /// A unit that has not been ready for long enough.
-struct UnsteadyUnit {
+pub(super) struct UnsteadyUnit {
     unit: &'static str,
     state: Option<UnitState>,
     /// The time for which the unit has been ready, if it is.
