@@ -17,13 +17,13 @@ use tokio::task::JoinHandle;
 
 use super::fence::Fences;
 use super::late_responses::LateResponses;
-use super::leadership::check_quorum::CheckQuorum;
 use super::leadership::failover::{Failover, LeaderMonitor};
 use super::leadership::lead;
 use super::leadership::link_check::LinkCheck;
 use super::leadership::quorum_loss::QuorumMonitor;
 use super::leadership::vote_guard::{self, VoteGuard};
 use super::own_proposals::OwnProposals;
+use super::replication::check_quorum::CheckQuorum;
 use super::replication::delivery::Deliveries;
 use super::replication::network::Peers;
 use super::replication::notice::FollowerActivity;

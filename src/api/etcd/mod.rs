@@ -35,6 +35,7 @@ mod budget;
 mod cluster;
 mod compaction;
 mod concurrency;
+mod connection;
 mod counts;
 mod election;
 mod expiry;

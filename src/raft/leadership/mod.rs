@@ -3,15 +3,13 @@
 //! - `leader_tasks` decides about learners, leadership transfers and data formats, and `lead`
 //!   performs those tasks.
 //! - `failover` starts an election as soon as the leader's process or host is gone.
-//! - `check_quorum` suspends the heartbeats of a leader that has lost its quorum, and
-//!   [`quorum_loss`] reports which voters are missing.
+//! - [`quorum_loss`] reports which voters are missing.
 //! - `vote_guard` protects entries that a former leader's card has lost.
 //! - `links` decides which links are broken although heartbeats get through, and `link_check` acts
 //!   on that decision.
 
 pub mod quorum_loss;
 
-pub(crate) mod check_quorum;
 pub(crate) mod failover;
 pub(crate) mod lead;
 pub(crate) mod leader_tasks;

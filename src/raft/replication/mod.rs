@@ -5,7 +5,9 @@
 //! - `pipeline` streams entries, and `snapshot` streams the whole state.
 //! - `notice` omits commit notices that the next entries make redundant.
 //! - `delivery` tracks whether entries arrive.
+//! - `check_quorum` suspends the heartbeats of a leader that has lost its quorum.
 
+pub(crate) mod check_quorum;
 pub(crate) mod delivery;
 pub(crate) mod handler;
 pub(crate) mod network;

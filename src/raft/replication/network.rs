@@ -32,6 +32,7 @@ use openraft::type_config::TypeConfigExt as _;
 use openraft::type_config::alias::InstantOf;
 use openraft::{OptionalSend, RaftNetworkFactory};
 
+use super::check_quorum::CheckQuorum;
 use super::delivery::Deliveries;
 use super::notice::{self, FollowerActivity};
 use super::pipeline;
@@ -40,7 +41,6 @@ use super::snapshot::{self, Snapshot, SnapshotData};
 use super::wire::{self, Append, AppendReply, Appended, RaftVoteRequest, Transfer, Transferred};
 use crate::Member;
 use crate::late_responses::LateResponses;
-use crate::leadership::check_quorum::CheckQuorum;
 use crate::stats::Counters;
 use crate::transport::{Method, Transport};
 use crate::types::{Contact, RaftLogId, RaftVote, TypeConfig};

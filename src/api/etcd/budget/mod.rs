@@ -14,7 +14,7 @@
 //! The process has one [`Budget`], and each connection has an [`Account`]. [`Account::reserve`]
 //! waits for a [`Permit`], which can grow while the response is built ([`Permit::grow`]), and which
 //! [`super::response_body`] ties to the response's bytes. `core` divides the memory among the
-//! accounts. [`connection`] closes a connection that does not read while others wait for its
+//! accounts. `activity` closes a connection that does not read while others wait for its
 //! memory.
 //!
 //! # Invariants
@@ -24,7 +24,7 @@
 //! - A wait ends at its deadline, when its future is dropped, or when the server stops.
 //! - One connection cannot starve the others. `core` explains the arithmetic.
 
-mod connection;
+mod activity;
 mod core;
 
 use std::collections::HashMap;
@@ -34,12 +34,11 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{Semaphore, oneshot};
 
+use self::activity::Activity;
 use self::core::{AccountKey, Core, Granted, Hold, Limits, Ticket};
 use super::error::EtcdError;
 use k3s_server_base::env::Clock;
 use k3s_server_base::limits;
-
-pub(super) use connection::{ConnectionAccounts, TrackedConnection};
 
 /// The maximum number of concurrent scans of many keys on one connection.
 const SCANS_PER_ACCOUNT: usize = 4;
@@ -66,7 +65,7 @@ struct Shared {
 struct State {
     core: Core,
     waiting: HashMap<Ticket, oneshot::Sender<Hold>>,
-    accounts: HashMap<AccountKey, Weak<connection::Activity>>,
+    accounts: HashMap<AccountKey, Weak<Activity>>,
     closed: bool,
 }
 
@@ -124,7 +123,7 @@ impl Budget {
 
     /// Opens an account for a new connection.
     pub(super) fn open(&self) -> Account {
-        let activity = Arc::new(connection::Activity::new(Arc::clone(&self.0.clock)));
+        let activity = Arc::new(Activity::new(Arc::clone(&self.0.clock)));
         let mut state = self.lock();
         let key = state.core.open();
         state.accounts.insert(key, Arc::downgrade(&activity));
@@ -197,7 +196,7 @@ struct Inner {
     budget: Budget,
     key: AccountKey,
     scans: Arc<Semaphore>,
-    activity: Arc<connection::Activity>,
+    activity: Arc<Activity>,
 }
 
 impl Drop for Inner {
@@ -213,6 +212,11 @@ impl fmt::Debug for Account {
 }
 
 impl Account {
+    /// Returns the record of the connection's progress.
+    pub(super) fn activity(&self) -> &Activity {
+        &self.0.activity
+    }
+
     /// Reserves `bytes` immediately, or returns `None` if they are not available.
     pub(super) fn try_reserve(&self, bytes: u64) -> Option<Permit> {
         let mut state = self.0.budget.lock();

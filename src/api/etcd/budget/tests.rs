@@ -10,6 +10,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tonic::transport::server::Connected as _;
 
 use super::*;
+use crate::etcd::connection::TrackedConnection;
 use crate::etcd::intake::Intake;
 use k3s_server_base::env::host;
 
