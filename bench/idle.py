@@ -38,7 +38,7 @@ CLUSTER_ADDRESS = "10.88.0.200"
 K3S_VERSION = "v1.36.3+k3s1"
 WORK_VARIABLE = "BENCH_IDLE_DIRECTORY"
 
-# The interval of the volumes' surveys (`INTERVAL` in src/volumes/survey.rs). A shorter measurement would miss some of them.
+# The interval of the volumes' surveys (`INTERVAL` in src/volumes/rules/survey.rs). A shorter measurement would miss some of them.
 SURVEY_SECONDS = 300
 
 # All boards share this machine, so only a few volume agents run at a time.

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::error::ErrorKind;
 
 /// The sources of conditions, which are read on other boards and in notifications.
-const CONDITION_SOURCES: [&str; 2] = ["src/appliance/conditions", "src/volumes/report"];
+const CONDITION_SOURCES: [&str; 2] = ["src/appliance/conditions", "src/volumes/rules/report"];
 
 const UNNAMED_PLACES: [&str; 4] = ["this server", "this board", "this node", " here"];
 

@@ -2,8 +2,9 @@
 //!
 //! `backup`, `restore`, `free_space` and `survey` implement the jobs. Before a backup, `encryption`
 //! and `needed_space` check its target. `restic` runs restic in a sandbox, with a
-//! `cache`. `ancestry` stores the history of each directory, `directories` describes them, `replace`
-//! renames them, `omissions` tells what a restore may leave out, and `client` calls the stores.
+//! `cache`. `ancestry` stores the history of each directory, `directories` describes them,
+//! `replace` renames them, `omissions` tells what a restore may leave out, and `client` calls the
+//! stores.
 //!
 //! `files` reads single paths for the operator, with `open_generation` and `destination`.
 

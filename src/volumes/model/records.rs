@@ -406,8 +406,8 @@ pub struct Repository {
     /// Whether the operator has restored other data since the last backup.
     #[serde(default)]
     pub is_outdated: bool,
-    /// The ids of the generations that the operator or `card_limit` has ordered deleted. An order that
-    /// a restore of the datastore brings back therefore covers no later generation.
+    /// The ids of the generations that the operator or `card_limit` has ordered deleted. An order
+    /// that a restore of the datastore brings back therefore covers no later generation.
     #[serde(default)]
     pub forgotten: Option<BTreeSet<String>>,
     /// The `listing` at which a repository without new copies was measured, and its bytes.

@@ -2,8 +2,8 @@
 //!
 //! A volume's first copy often holds an empty database, so further ones follow in its first hours.
 //! Many new volumes belong to an app that is only tried, or to one run of a CI system. So these
-//! copies take no other volume's history, apart from a small one of the first files, and `card_limit`
-//! deletes them first once their claim is gone.
+//! copies take no other volume's history, apart from a small one of the first files, and
+//! `card_limit` deletes them first once their claim is gone.
 
 use crate::model::card_space;
 use crate::model::records::{DirectoryState, Generation, Repository, VolumeRecord};

@@ -1,4 +1,5 @@
-//! Tracks the progress of a connection, so that one that holds memory without reading can be closed.
+//! Tracks the progress of a connection, so that one that holds memory without reading can be
+//! closed.
 //!
 //! A client that does not read its responses keeps their memory reserved. That is allowed, because
 //! it is limited to its own share. But if other connections are waiting for memory, and nothing

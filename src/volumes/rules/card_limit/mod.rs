@@ -6,8 +6,8 @@
 //! request. The same steps give space back when the card is above its limit, or nearly full.
 //!
 //! The copies of claims that were deleted on their first day go first, and then the oldest
-//! generations of the volume with the most history. `deletable` finds what may go, and `notes` has what
-//! the store has learned from earlier steps.
+//! generations of the volume with the most history. `deletable` finds what may go, and `notes` has
+//! what the store has learned from earlier steps.
 //!
 //! # Invariants
 //!
