@@ -78,4 +78,6 @@ pub use keys::EncryptionKeys;
 pub use undeletion::{Request, SourceChoice, Undeletion};
 
 #[cfg(test)]
+mod released_tests;
+#[cfg(test)]
 mod tests;

@@ -7,8 +7,8 @@ use samples::{CA_KEY, assert_has_sample, assert_kept, assert_record_kept, assert
 
 use crate::model::failure::VolumeFailureKind;
 use crate::model::records::{
-    BackupPolicy, BackupTarget, BoardSurvey, CrowdedTargets, DirectoryState, HoldScope,
-    RestoreStage, SurveyRequest, VolumeAction, VolumeRecord,
+    BackupPolicy, BackupTarget, BoardSurvey, CardUsage, CrowdedTargets, DirectoryState, HoldScope,
+    LastCopyResult, RestoreStage, SpaceStage, SurveyRequest, VolumeAction, VolumeRecord,
 };
 use crate::model::secrets::{ClusterKey, SealedKeyring, StoreFacts};
 use k3s_server_appliance::boards::ReportSection;
@@ -32,6 +32,23 @@ fn successor_repository_of_0_11_0_keeps_its_values() {
     assert_kept::<VolumeRecord>("0.11.0", "volumes/pvc-1");
     assert_kept::<VolumeRecord>("0.11.0", "volumes/pvc-1_repository-1");
     assert_kept::<Vec<VolumeFailureKind>>("0.11.0", "VolumeFailureKind");
+}
+
+#[test]
+fn card_usage_of_0_12_0_keeps_its_values() {
+    assert_kept::<CardUsage>("0.12.0", "volume-cards/pi-2");
+}
+
+#[test]
+fn space_request_and_last_copy_of_0_12_0_keep_their_values() {
+    assert_kept::<VolumeRecord>("0.12.0", "volumes/app");
+}
+
+#[test]
+fn variants_of_0_12_0_keep_their_names() {
+    assert_kept::<Vec<LastCopyResult>>("0.12.0", "LastCopyResult");
+    assert_kept::<Vec<SpaceStage>>("0.12.0", "SpaceStage");
+    assert_kept::<Vec<VolumeFailureKind>>("0.12.0", "VolumeFailureKind");
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! Compares this release's types with the JSON that the types of earlier releases have written. The
-//! unit tests of `appliance` and `volumes` share this file by `#[path]`.
+//! unit tests of `appliance`, `volumes` and `undelete` share this file by `#[path]`.
 //!
-//! The file of 0.10.0 has every type. That of 0.11.0 has the types that have changed since, in the
-//! group `0.11.0`.
+//! The file of 0.10.0 has every type. A later file has types that were added or changed since, in
+//! a group that is named after its release. A new `ClusterRecord` is in the group `records`.
 //!
 //! Each type has a sample in which no field has its default, because `#[serde(default)]` would
 //! otherwise hide a field that was renamed. Only repetitions of a large type are abridged.
@@ -13,8 +13,11 @@ use serde_json::Value;
 
 use super::{ClusterRecord, ReportSection};
 
-const SAMPLES: [&str; 2] =
-    [include_str!("0.10.0-records.json"), include_str!("0.11.0-records.json")];
+const SAMPLES: [&str; 3] = [
+    include_str!("0.10.0-records.json"),
+    include_str!("0.11.0-records.json"),
+    include_str!("0.12.0-records.json"),
+];
 
 /// The fields that no rule reads any more, each as a part of its path.
 const RETIRED: [&str; 9] = [
