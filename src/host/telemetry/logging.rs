@@ -49,7 +49,7 @@ const LAYERS: [&str; 8] =
     ["base", "store", "settings", "cluster", "api", "host", "data", "appliance"];
 
 /// The packages that a filter names as if each were a module: `k3s_server::raft`.
-const PACKAGES_AS_MODULES: [&str; 2] = ["raft", "k3s"];
+const PACKAGES_AS_MODULES: [&str; 4] = ["raft", "k3s", "volumes", "undelete"];
 
 /// The logging options from the command line.
 #[derive(Clone, Debug, Default)]
