@@ -1,7 +1,5 @@
 //! The names of the files in a restic repository.
 
-use std::io::Read as _;
-
 use sha2::{Digest as _, Sha256};
 
 /// A type of file in a repository.

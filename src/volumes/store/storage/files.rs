@@ -8,7 +8,6 @@ use std::thread;
 use std::time::Instant;
 
 use http::StatusCode;
-use sha2::Digest as _;
 
 use super::FILE_BYTES_MAX;
 use super::file_names::{RepositoryFile, RepositoryFileKind, is_hash};

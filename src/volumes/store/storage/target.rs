@@ -6,8 +6,6 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use sha2::Digest as _;
-
 use super::file_names::{CONFIG, RepositoryFileKind, is_hash};
 use super::files::{Files, disk_space, of_bucket};
 use super::{Place, RepositoryStorage, TRANSFER_TIMEOUT, TargetStorage};
