@@ -328,7 +328,7 @@ impl RolloutCoordinator {
         Ok(())
     }
 
-    /// Returns the Nodes of the workers with their kubelets' versions, and the names of other Nodes.
+    /// Returns the workers' Nodes with their kubelets' versions, and the names of other Nodes.
     fn kubelet_versions(
         &self,
         workers: &RegisteredWorkers,

@@ -81,7 +81,7 @@ impl<'a> DatastoreView<'a> {
         self.revision.get()
     }
 
-    /// Returns the bytes of the values that this view has read, with a fixed share for each request.
+    /// Returns the bytes of the values read so far, plus a fixed amount for each request.
     pub const fn read_cost(&self) -> usize {
         self.read_cost.get()
     }

@@ -118,9 +118,10 @@ fn looping_process_is_replaced_and_records_what_it_has_missed() {
         until("the processes have ended", || !before.iter().copied().any(is_feature_process));
 
         let machine = &cluster.machines[0];
-        until("the next process hangs too", || {
+        let next = feature_process(machine);
+        until("the next process has hung too", || {
             assert_mentions(&task_faults(machine), &[SUPERVISOR]);
-            machine.log().matches("the feature process had a stuck task").count() > 1
+            !is_feature_process(next)
         });
 
         plant(cluster, "loop", &[]);
