@@ -7,7 +7,10 @@ use k3s_server::k3s::objects::schema::{NodeObject, PersistentVolume, PersistentV
 use k3s_server::k3s::objects::{Object, stored};
 use serde_json::json;
 
-use super::{feature_process, record_secret, recorded_keys, task_faults, while_clients_write};
+use super::{
+    feature_process, record_secret, recorded_keys, reserve_processor, task_faults,
+    while_clients_write,
+};
 use crate::cluster::ledger::{connect, runtime};
 use crate::support::cluster::Cluster;
 use crate::support::events::assert_mentions;
@@ -37,6 +40,7 @@ fn put_all(machine: &Machine, values: impl Iterator<Item = (String, Vec<u8>)>) {
 
 /// Runs `event` on three servers, whose feature processes must outlast it, and checks their memory.
 fn survives(event: impl FnOnce(&Cluster)) {
+    reserve_processor();
     let mut cluster = Cluster::of(3, "");
     let processes: Vec<_> = cluster.machines.iter().map(feature_process).collect();
 

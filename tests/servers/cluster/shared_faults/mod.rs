@@ -13,9 +13,16 @@ use tokio::sync::watch;
 
 use super::ledger::{connect_within, runtime};
 use crate::support::cluster::Cluster;
+use crate::support::load;
 use crate::support::machine::{LONG, Machine, until};
 
 const WRITE_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Reserves the processor for three servers whose feature processes are busy too. On an overloaded
+/// machine a write can fail by itself.
+fn reserve_processor() {
+    load::reserve(8);
+}
 
 /// Runs `event` while a client of each server writes, and checks that no write fails and no server
 /// ends.

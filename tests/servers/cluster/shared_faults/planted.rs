@@ -5,7 +5,10 @@ use std::fs;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use super::{feature_process, is_feature_process, record_secret, task_faults, while_clients_write};
+use super::{
+    feature_process, is_feature_process, record_secret, reserve_processor, task_faults,
+    while_clients_write,
+};
 use crate::cluster::faults::{alarms, is_feature, prepare, tasks};
 use crate::support::cluster::Cluster;
 use crate::support::events::assert_mentions;
@@ -21,6 +24,7 @@ const IN_THE_PROCESS: [&str; 4] = [
 ];
 
 fn cluster(servers: usize, task_timeout: &'static str) -> Cluster {
+    reserve_processor();
     Cluster::with(servers, "", |machine| prepare(machine, task_timeout))
 }
 
