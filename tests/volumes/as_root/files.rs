@@ -15,7 +15,7 @@ use crate::support::machine::until;
 const ODD: &str = "-a [1]* b";
 
 fn directory(lab: &Lab, name: &str) -> PathBuf {
-    lab.cluster.dir().join(name)
+    lab.spare_disk().join(name)
 }
 
 /// Fetches a path into a new directory with this name, and returns the command's output.
@@ -97,17 +97,17 @@ fn deleted_file_of_a_deleted_claim_comes_back_from_a_card_and_from_a_bucket() {
     );
 
     shell(
-        lab.cluster.dir(),
+        &lab.spare_disk(),
         "mkdir disk empty; mount -t tmpfs -o size=3300K,mode=755 disk disk; ln -s empty link",
     );
     assert!(refusal(&lab, "all", "data").contains("already contains"));
     assert!(refusal(&lab, "link/", "data").contains("symbolic link"));
-    shell(lab.cluster.dir(), "mkdir -m 777 shared");
+    shell(&lab.spare_disk(), "mkdir -m 777 shared");
     for name in ["shared", "shared/new"] {
         assert!(refusal(&lab, name, "data").contains("other users"));
     }
     assert!(refusal(&lab, "disk", "other").contains("needs 3.0 MiB"));
-    assert_eq!(shell(lab.cluster.dir(), "find disk empty shared -mindepth 1"), "");
+    assert_eq!(shell(&lab.spare_disk(), "find disk empty shared -mindepth 1"), "");
 }
 
 /// With `VOLUME_MEGABYTES=1000` and `--nocapture`, this prints the time for a volume of that size.

@@ -349,6 +349,15 @@ impl Lab {
         CommandResult::of(command.env("PATH", std::env::var("PATH").unwrap()))
     }
 
+    /// Returns a disk for fetched files. `volume get` keeps a tenth of its destination's disk free,
+    /// which this machine's own disk may not have.
+    pub fn spare_disk(&self) -> PathBuf {
+        let mount = "mountpoint -q spare || \
+                     { mkdir spare; mount -t tmpfs -o size=200M,mode=755 spare spare; }";
+        shell(self.cluster.dir(), mount);
+        self.cluster.dir().join("spare")
+    }
+
     pub fn succeeds(&self, arguments: &[&str]) -> String {
         let (is_done, printed) = self.finish(self.start(arguments));
         assert!(is_done, "{arguments:?}: {printed}");
@@ -492,7 +501,7 @@ impl Drop for Lab {
         self.stores.clear();
         shell(
             self.cluster.dir(),
-            "for it in */card disk; do umount -l $it 2>/dev/null || true; done",
+            "for it in */card disk spare; do umount -l $it 2>/dev/null || true; done",
         );
     }
 }

@@ -32,7 +32,7 @@ fn deleted_album_outlasts_a_camera_and_a_refusal_names_the_volume_that_takes_the
     }
 
     assert_eq!((lab.generations(), numbers(&lab, OTHER)), (vec![1, 2], vec![1, 3, 4]));
-    let into = lab.cluster.dir().join("found");
+    let into = lab.spare_disk().join("found");
     let ran = lab.read_copy(&["get", CLAIM, "album", "--into", into.to_str().unwrap()]);
     assert_eq!(ran.status, 0, "{}", ran.output());
     assert_eq!(shell(&into, "cksum album"), album);
