@@ -353,7 +353,7 @@ impl Lab {
     /// which this machine's own disk may not have.
     pub fn spare_disk(&self) -> PathBuf {
         let mount = "mountpoint -q spare || \
-                     { mkdir spare; mount -t tmpfs -o size=200M,mode=755 spare spare; }";
+                     { mkdir spare; mount -t tmpfs -o size=2G,mode=755 spare spare; }";
         shell(self.cluster.dir(), mount);
         self.cluster.dir().join("spare")
     }
