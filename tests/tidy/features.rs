@@ -7,7 +7,7 @@ use super::root;
 use super::text::{blank_comments_and_strings, blank_test_modules, files, is_test};
 
 /// The files and directories below `src` whose code runs in the feature process.
-const FEATURES: [&str; 7] = [
+const FEATURES: [&str; 8] = [
     "features",
     "undelete",
     "volumes",
@@ -15,6 +15,7 @@ const FEATURES: [&str; 7] = [
     "appliance/conditions/checks/apps.rs",
     "appliance/conditions/checks/pods",
     "appliance/conditions/workloads.rs",
+    "appliance/rollout/drained_apps/mod.rs",
 ];
 
 /// The packages and the handles that reach the datastore without its API.

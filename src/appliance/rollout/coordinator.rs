@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use prost::Message as _;
 
 use super::board::agent::BoardAgent;
-use super::drained_apps;
+use super::drained_apps::recording::record_before_drain;
 use super::leader::card_records::CardRecords;
 use super::leader::decisions::{Leader, node_name};
 use super::leader::rules::{missed_settings, waiting};
@@ -381,7 +381,7 @@ impl RolloutCoordinator {
             self.node.leave_leadership().await;
         }
         if let JobTask::Drain(node) = &job.task
-            && let Err(error) = drained_apps::record_before_drain(&self.node, node).await
+            && let Err(error) = record_before_drain(&self.node, node).await
         {
             tracing::warn!(%error, "could not record the apps that must return from the drain of {node}");
         }
