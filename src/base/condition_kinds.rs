@@ -18,6 +18,7 @@
 //! | `SHARED` | `notify/causes.rs` | Does one cause raise it on several boards, minutes apart? |
 //! | `SLOW_TO_DETECT` | `notify/delivery_state.rs` | Does a restarted server need minutes to detect it again? |
 //! | `HIDE_PODS` | `notify/delivery_state.rs` | Is the state of its board's pods unknown while it lasts? |
+//! | `OF_FEATURE_PROCESS` | `notify/delivery_state.rs` | Does the feature process find it? |
 //!
 //! A fault of a board's own hardware or system is also raised for workers, in
 //! `conditions/worker_checks.rs`.

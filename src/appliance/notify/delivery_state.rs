@@ -35,6 +35,28 @@ const RECOVERY_DELAYS: u32 = 32;
 const HIDE_PODS: [Kind; 4] =
     [Kind::ServerAway, Kind::WorkerAway, Kind::K3sNotReady, Kind::NodeNotReady];
 
+/// The conditions that the feature process finds.
+const OF_FEATURE_PROCESS: [Kind; 18] = [
+    Kind::PodsWaiting,
+    Kind::PodsNotStarting,
+    Kind::AppNotReturned,
+    Kind::VolumeBackupFailed,
+    Kind::VolumeBackupInconsistent,
+    Kind::VolumeBackupOverdue,
+    Kind::VolumeNotCopied,
+    Kind::VolumeAnnotationInvalid,
+    Kind::VolumeCopiesVolatile,
+    Kind::VolumePassword,
+    Kind::VolumeDirectoryMissing,
+    Kind::VolumeDirectoryStale,
+    Kind::VolumeDirectoryLeftBehind,
+    Kind::VolumeClaimRecreated,
+    Kind::VolumeRestoreWaiting,
+    Kind::VolumeCopiesUnreadable,
+    Kind::VolumeOldCopies,
+    Kind::VolumeSettingIgnored,
+];
+
 /// The last notification sent about one condition.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SentNotification {
@@ -279,6 +301,20 @@ impl ConditionNotifier {
         self.seen.values_mut().for_each(|seen| seen.at = now);
     }
 
+    /// Records that the notified conditions of the feature process may be missing only because a
+    /// task has stopped. Any other one must still end, so that it is notified when it recurs.
+    pub(super) fn skip_feature_process(&mut self, now: Instant) {
+        for (key, sent) in &self.delivery_state.0 {
+            let is_of_feature = OF_FEATURE_PROCESS.iter().any(|kind| sent.condition.is(*kind));
+            if is_of_feature
+                && !sent.is_over
+                && let Some(seen) = self.seen.get_mut(key)
+            {
+                seen.at = now;
+            }
+        }
+    }
+
     /// Returns the next notification to send: the most urgent new condition, or else a resolved
     /// one, together with the same condition of other boards.
     pub(super) fn due(&self, now: Instant) -> Option<DueNotification> {
@@ -454,6 +490,24 @@ mod tests {
         assert_eq!(run.lasts(600, &all), ["warning pods-not-starting"]);
         assert_eq!(run.lasts(600, &[condition(Kind::K3sNotReady, Notice)]), NOTHING);
         assert_eq!(run.lasts(600, &all[2..]), ["end pods-not-starting"]);
+    }
+
+    #[test]
+    fn stopped_task_keeps_only_the_conditions_of_the_feature_process_open() {
+        let mut run = Run::new();
+        let both = [on("pi-2", Kind::VolumeNotCopied), on("pi-3", Kind::ServerAway)];
+        assert_eq!(run.lasts(600, &both).len(), 2);
+
+        let Run(notifier, now) = &mut run;
+        *now += Duration::from_mins(10);
+        notifier.observe(*now, &[]);
+        notifier.skip_feature_process(*now);
+
+        let ended = notifier.due(*now).unwrap();
+        assert!(ended.first.is_over && ended.first.condition.is(Kind::ServerAway));
+        notifier.delivered(ended);
+        assert!(notifier.due(*now).is_none());
+        assert_eq!(run.lasts(600, &[]), ["end volume-not-copied"]);
     }
 
     #[test]

@@ -377,10 +377,9 @@ impl NotifyService {
         });
 
         let reports = boards.all();
+        state.notifier.observe(now, &conditions::list(&reports));
         if conditions::has_stopped_task(&reports) {
-            state.observe_only(now, &conditions::list(&reports));
-        } else {
-            state.notifier.observe(now, &conditions::list(&reports));
+            state.notifier.skip_feature_process(now);
         }
         state.missing_url.observe(now, self.timings.pause(DELAY), &without_receiver(&reports));
 

@@ -41,5 +41,12 @@ pub async fn handle_request(config: Config, received: TestMessagesRequest) -> Te
     if received != request(&config) {
         return TestMessagesReply::default();
     }
-    threads::apart("notify", move || send(&config)).await.unwrap_or_default()
+
+    let sent = threads::apart("notify", move || send(&config)).await;
+    sent.unwrap_or_else(|error| TestMessagesReply {
+        tried: true,
+        message_error: error.to_string(),
+        heartbeat_error: error.to_string(),
+        by_ntfy: false,
+    })
 }
