@@ -10,6 +10,7 @@ use k3s_server_base::announce;
 use k3s_server_base::env::{Env, threads};
 use k3s_server_base::events::{EventId, fields, trouble};
 use k3s_server_base::metrics::backups;
+use k3s_server_base::panics;
 use k3s_server_base::proto::node::BackupFile;
 use k3s_server_cluster::client::ClientTarget;
 use k3s_server_k3s::objects::secret;
@@ -266,7 +267,10 @@ impl BackupService {
         let handle = tokio::runtime::Handle::current();
         let work = threads::for_feature(move || {
             let _busy = busy;
-            let made = handle.block_on(service.source().unless_stopping(service.write(&job)));
+            let writing = service.source().unless_stopping(service.write(&job));
+            let made = handle
+                .block_on(panics::contain(writing))
+                .unwrap_or_else(|| Err(io::Error::other(panics::DESCRIPTION)));
             report(&service, &job, &made);
             made
         });
