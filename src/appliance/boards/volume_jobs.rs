@@ -9,9 +9,11 @@ use std::fs;
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::reports::ReportedBoard;
 use super::server_report::ReportSection;
 use k3s_server_base::env::small_file;
 use k3s_server_base::run_dir;
@@ -44,6 +46,32 @@ pub struct VolumeJobs {
 
 impl ReportSection for VolumeJobs {
     const NAME: &'static str = "volume-jobs";
+}
+
+impl VolumeJobs {
+    /// Returns the sections of the responding servers. That of a stopped monitor may name a restore
+    /// that has ended, so it counts only if no monitor runs.
+    pub(crate) fn believed(servers: &[ReportedBoard]) -> Vec<Arc<Self>> {
+        let responding = servers.iter().filter(|server| server.is_responding());
+        let mut sections: Vec<Arc<Self>> =
+            responding.filter_map(ReportedBoard::shared_section).collect();
+        if sections.iter().any(|jobs| !jobs.is_outdated) {
+            sections.retain(|jobs| !jobs.is_outdated);
+        }
+        sections
+    }
+
+    /// Returns whether a worker has a job. A worker stays with a server whose monitor has stopped,
+    /// so the other servers' monitors then decide.
+    pub(crate) fn is_due_on(servers: &[ReportedBoard], worker: &str) -> bool {
+        let own = servers.iter().find(|server| server.is_own);
+        match own.and_then(ReportedBoard::shared_section::<Self>) {
+            Some(jobs) if !jobs.is_outdated => jobs.boards.contains(worker),
+            Some(_) | None => {
+                Self::believed(servers).iter().any(|jobs| jobs.boards.contains(worker))
+            }
+        }
+    }
 }
 
 /// The credentials with which the agent requests this board's jobs from the servers.
@@ -112,4 +140,46 @@ pub fn unreachable_store_fix(store: SocketAddr) -> String {
          or, if the board is in another network and has no route to {server}, {NODE_IP_FIX}\n\
          or else see `journalctl -u k3s-server-volume-store` on that server"
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::boards::ReportRegistry;
+    use k3s_server_base::testkit::ManualClock;
+    use k3s_server_raft::{Member, Status};
+
+    /// Returns the reports of this server and of one other.
+    fn servers(own: &VolumeJobs, other: &VolumeJobs) -> [ReportedBoard; 2] {
+        let report = |jobs| {
+            let members = [Member::default()].into();
+            let status = tokio::sync::watch::channel(Status { members, ..Status::default() }).1;
+            let registry = ReportRegistry::new(status, Arc::new(ManualClock::new()), 1);
+            registry.publish(jobs);
+            registry.all()[0].clone()
+        };
+        [report(own), ReportedBoard { is_own: false, has_reported: true, ..report(other) }]
+    }
+
+    #[test]
+    fn worker_of_a_server_whose_monitor_has_stopped_gets_its_job_from_another_server() {
+        let due = VolumeJobs { boards: ["worker".to_owned()].into(), ..VolumeJobs::default() };
+        let stopped = VolumeJobs { is_outdated: true, ..VolumeJobs::default() };
+
+        assert!(VolumeJobs::is_due_on(&servers(&stopped, &due), "worker"));
+        assert!(!VolumeJobs::is_due_on(&servers(&VolumeJobs::default(), &due), "worker"));
+    }
+
+    #[test]
+    fn restore_that_a_stopped_monitor_names_counts_only_while_no_monitor_runs() {
+        let restored_claim = Some("home/photos".to_owned());
+        let stopped = VolumeJobs { restored_claim, is_outdated: true, ..VolumeJobs::default() };
+        let names_restore = |other| {
+            let believed = VolumeJobs::believed(&servers(&stopped, other));
+            believed.iter().any(|jobs| jobs.restored_claim.is_some())
+        };
+
+        assert!(names_restore(&stopped));
+        assert!(!names_restore(&VolumeJobs::default()));
+    }
 }

@@ -34,6 +34,9 @@ pub use messages::{FeatureMessage, Leadership, MESSAGE_BYTES_MAX};
 /// from a response that is too large.
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 
+/// The size of a section's JSON. A message has that text as a string, which at most doubles it.
+const SECTION_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 2 - 1_024;
+
 /// A handle to the local server. Clones share their state.
 #[derive(Clone)]
 pub struct FeatureClient(Arc<Shared>);
@@ -137,8 +140,7 @@ impl FeatureClient {
         }
 
         let json = serde_json::to_string(section).unwrap_or_default();
-        // The message has the text as a string, which at most doubles its size.
-        if json.len() >= MESSAGE_BYTES_MAX / 2 - 1_024 {
+        if json.len() > SECTION_BYTES_MAX {
             self.withdraw::<S>();
             lock(&self.0.oversized).insert(S::NAME, json.len());
             return;
@@ -161,7 +163,10 @@ impl FeatureClient {
     pub fn failures(&self) -> Vec<TaskFailure> {
         let failure = |(section, bytes)| TaskFailure {
             name: format!("report on {section}"),
-            fault: TaskFault::Stopped(format!("its report has {bytes} bytes, which is too large")),
+            fault: TaskFault::Failing(format!(
+                "its report has {bytes} bytes, and at most {SECTION_BYTES_MAX} fit; the cluster \
+                 has too many volumes or failing pods"
+            )),
         };
         lock(&self.0.oversized).iter().map(failure).collect()
     }
@@ -190,5 +195,33 @@ impl RangeSource for FeatureClient {
             Err(status) if status.code() == Code::OutOfRange => Err(ReadError::TooLarge),
             Err(status) => Err(self.failed(status.message())),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::PathBuf;
+
+    use super::*;
+    use crate::boards::volume_jobs::VolumeJobs;
+    use k3s_server_cluster::pki::ClientPaths;
+
+    #[test]
+    fn oversized_section_replaces_its_earlier_value_by_a_failure_until_it_fits_again() {
+        let unused = PathBuf::new;
+        let files = ClientPaths { authority: unused(), certificate: unused(), key: unused() };
+        let target = ClientTarget { endpoints: Vec::new(), files };
+        let client = FeatureClient::new(target, Box::new(std::io::sink()));
+        let small = VolumeJobs::default();
+        let large = VolumeJobs { bucket: Some("x".repeat(SECTION_BYTES_MAX)), ..small.clone() };
+
+        client.publish(&small);
+        client.publish(&large);
+        assert_eq!(client.published::<VolumeJobs>(), None);
+        assert_eq!(client.failures()[0].name, "report on volume-jobs");
+
+        client.publish(&small);
+        assert_eq!(client.published(), Some(small));
+        assert_eq!(client.failures(), []);
     }
 }

@@ -528,8 +528,7 @@ impl WorkerEndpoint {
         let order = job.filter(|job| state.busy_reason().is_none() && !state.has_begun(job.id));
         self.server.visited(name, state.clone());
 
-        let volume_jobs = self.server.boards.own::<VolumeJobs>().unwrap_or_default();
-        let has_volume_jobs = volume_jobs.boards.contains(name);
+        let has_volume_jobs = VolumeJobs::is_due_on(&self.server.boards.all(), name);
         let has_boards = request.boards_checksum == poweroff_files::boards_checksum();
         WorkerResponse {
             order,

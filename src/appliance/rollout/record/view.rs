@@ -370,18 +370,13 @@ impl RolloutView {
 
 /// Describes a restore or a command that any server reports.
 fn operator_work(boards: &[ReportedBoard]) -> Option<String> {
-    let responding = || boards.iter().filter(|board| board.is_responding());
-
-    let jobs: Vec<_> =
-        responding().filter_map(ReportedBoard::shared_section::<VolumeJobs>).collect();
-    // A stopped monitor may name a restore that has ended, so it counts only if none runs.
-    let are_all_outdated = jobs.iter().all(|jobs| jobs.is_outdated);
-    let mut believed = jobs.iter().filter(|jobs| are_all_outdated || !jobs.is_outdated);
-    if let Some(claim) = believed.find_map(|jobs| jobs.restored_claim.as_ref()) {
+    let jobs = VolumeJobs::believed(boards);
+    if let Some(claim) = jobs.iter().find_map(|jobs| jobs.restored_claim.as_ref()) {
         return Some(format!("the volume {claim} is being restored"));
     }
 
-    let mut reports = responding().filter_map(ReportedBoard::shared_section::<RolloutReport>);
+    let responding = boards.iter().filter(|board| board.is_responding());
+    let mut reports = responding.filter_map(ReportedBoard::shared_section::<RolloutReport>);
     let command = reports.find_map(|report| report.running_command.clone())?;
     Some(format!("`k3s-server {command}` is running"))
 }
