@@ -142,6 +142,9 @@ impl Monitor {
             }
         };
         task_health::report_own(self.cache.read.left_out.fault());
+        if let Some(failure) = &self.cache.read.undecodable {
+            task_health::failed(failure);
+        }
 
         let state = &self.cache.read.state;
         let sealed = self.sealer.iterate(&self.client, state, &self.settings.facts).await;

@@ -1,6 +1,6 @@
 //! Reads the state one object at a time, within a fixed amount of memory.
 
-use crate::model::failure::{Context as _, Result};
+use crate::model::failure::{Context as _, Result, VolumeFailure};
 use crate::model::records::RECORD_PREFIX;
 use crate::model::state::{ClaimFacts, OWN_PREFIX, Volume, VolumeClusterState};
 use k3s_server_appliance::boards::ReportedBoard;
@@ -24,6 +24,8 @@ pub(crate) struct BoundedState {
     /// Whether the cluster has a PersistentVolume of any kind.
     pub(crate) has_volume_objects: bool,
     pub(crate) left_out: LeftOut,
+    /// The error of the first PersistentVolume that is missing because it cannot be decoded.
+    pub(crate) undecodable: Option<VolumeFailure>,
 }
 
 impl BoundedState {
@@ -45,8 +47,9 @@ impl BoundedState {
         each(view, PersistentVolume::PREFIX, |stored| {
             read.has_volume_objects = true;
             let name = name_of(&stored, PersistentVolume::PREFIX);
-            if read.state.add(&stored).is_err() {
-                return read.leave_volume_out(&name, &stored);
+            if let Err(failure) = read.state.add(&stored) {
+                read.undecodable.get_or_insert(failure);
+                return read.remove_volume(&name);
             }
 
             let Some(volume) = read.state.volumes.get(&name) else { return };
@@ -57,17 +60,17 @@ impl BoundedState {
 
             let share = if volume.is_postponed { &mut of_postponed } else { &mut of_others };
             if is_uncertain || !share.admit(volume_bytes(volume)) {
-                read.leave_volume_out(&name, &stored);
+                read.remove_volume(&name);
+                read.left_out.add(&stored.key);
             }
         })?;
         Ok(read)
     }
 
     /// Removes a volume with its record, which would otherwise pass for that of a deleted one.
-    fn leave_volume_out(&mut self, name: &str, stored: &KeyValue) {
+    fn remove_volume(&mut self, name: &str) {
         self.state.volumes.remove(name);
         self.state.records.remove(name);
-        self.left_out.add(&stored.key);
     }
 
     fn has_node(&self, name: &str) -> bool {

@@ -11,6 +11,7 @@ use super::{
     feature_process, record_secret, recorded_keys, reserve_processor, task_faults,
     while_clients_write,
 };
+use crate::cluster::faults::prepare;
 use crate::cluster::ledger::{connect, runtime};
 use crate::support::cluster::Cluster;
 use crate::support::events::assert_mentions;
@@ -116,6 +117,18 @@ fn claims_with_huge_annotations_leave_one_condition_each_up_to_the_limit() {
             });
         }
     });
+}
+
+#[test]
+fn volume_that_cannot_be_decoded_gets_no_advice_to_delete_it() {
+    let cluster = Cluster::with(1, "", |machine| prepare(machine, "10"));
+    let machine = cluster.any();
+
+    machine.put("/registry/persistentvolumes/photos", "k8s:enc:aescbc:v1:key:text");
+
+    until("the error is reported", || task_faults(machine).contains("keeps failing"));
+    assert_mentions(&task_faults(machine), &["photos", "not protobuf"]);
+    assert!(!task_faults(machine).contains("leaves out"));
 }
 
 #[test]
