@@ -51,6 +51,8 @@ pub(super) enum Reachability {
     Responding,
     /// The board does not respond, although it would if it were running.
     Down,
+    /// The board's address does not resolve, but has not while the board was running either.
+    Unresolved,
     #[default]
     Unknown,
 }
@@ -164,6 +166,13 @@ impl ClusterObservation {
             .iter()
             .filter(|(_, status)| status.reachability == Reachability::Responding)
             .map(|(node, _)| node.as_str())
+    }
+
+    /// Returns the revision of the kubelet's lease for each Node whose probe has one of these
+    /// results.
+    fn kubelets(&self, results: &[Reachability]) -> Vec<(String, i64)> {
+        let found = self.nodes.iter().filter(|(_, status)| results.contains(&status.reachability));
+        found.map(|(node, status)| (node.clone(), status.kubelet)).collect()
     }
 
     /// Returns whether every other server that is reporting has confirmed that `node` is down.
@@ -292,6 +301,8 @@ pub(super) struct FailureDetector {
     /// lease restarts a Node's time.
     servers_down: UnchangedSince<NodeId, Instant>,
     nodes_down: UnchangedSince<i64, Instant>,
+    /// The same times for the Nodes that are down or [`Reachability::Unresolved`].
+    nodes_missing: UnchangedSince<i64, Instant>,
     /// The Nodes that have responded since the last blackout. Any other Node may just be booting
     /// late.
     seen: BTreeSet<String>,
@@ -332,10 +343,12 @@ impl FailureDetector {
         self.seen.remove(node);
     }
 
-    /// Returns the Nodes that this server has confirmed down, for its report.
+    /// Returns the Nodes that the leader may confirm down, for this server's report. They include
+    /// the unresolved ones, or a server at another site would prevent every worker's failover.
     pub(super) fn confirmed_down(&self, now: Instant) -> BTreeSet<String> {
-        let names = self.nodes_down.0.keys();
-        names.filter(|node| self.nodes_down.has_lasted(node, CONFIRM_AFTER, now)).cloned().collect()
+        let missing = &self.nodes_missing;
+        let names = missing.0.keys();
+        names.filter(|node| missing.has_lasted(node, CONFIRM_AFTER, now)).cloned().collect()
     }
 
     /// Returns whether a board has only just stopped responding, so that the next observation
@@ -365,6 +378,7 @@ impl FailureDetector {
         if !observation.is_connected() {
             self.servers_down.0.clear();
             self.nodes_down.0.clear();
+            self.nodes_missing.0.clear();
             if self.had_quorum.is_some_and(|at| now >= at + BLACKOUT) {
                 self.seen.clear();
             }
@@ -375,12 +389,9 @@ impl FailureDetector {
             observation.servers.iter().filter(|server| server.reachability == Reachability::Down);
         self.servers_down.record(servers_down.map(|server| (server.name.clone(), server.id)), &now);
 
-        let nodes_down = observation
-            .nodes
-            .iter()
-            .filter(|(_, status)| status.reachability == Reachability::Down);
-        self.nodes_down
-            .record(nodes_down.map(|(node, status)| (node.clone(), status.kubelet)), &now);
+        self.nodes_down.record(observation.kubelets(&[Reachability::Down]), &now);
+        let missing = observation.kubelets(&[Reachability::Down, Reachability::Unresolved]);
+        self.nodes_missing.record(missing, &now);
 
         self.had_quorum = Some(now);
         self.seen.extend(observation.responding_nodes().map(str::to_owned));

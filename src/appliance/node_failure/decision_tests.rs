@@ -335,3 +335,14 @@ fn report_keeps_the_field_names_of_earlier_releases() {
     let json = serde_json::to_string(&report).unwrap();
     assert_eq!(json, r#"{"terms":null,"off":["pi-2"],"goes_down":true}"#);
 }
+
+#[test]
+fn server_at_another_site_marks_no_worker_itself_but_does_not_keep_the_leader_from_it() {
+    let mut world = world("pi-1");
+    world.stop(&["worker"]);
+
+    assert_eq!(world.pass(60, &["worker"], Reachability::Unresolved), [""; 0]);
+
+    let now = world.began + Duration::from_secs(world.second);
+    assert_eq!(world.detector.confirmed_down(now), BTreeSet::from(["worker".to_owned()]));
+}

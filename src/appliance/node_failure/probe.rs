@@ -162,11 +162,10 @@ impl ProbeState {
         }
     }
 
-    /// Returns whether the primary address is in this server's network, while the board seems to be
-    /// at another site.
+    /// Returns whether a device in this server's network has had the primary address, while the
+    /// board seems to be at another site.
     const fn may_be_of_another_device(&self) -> bool {
-        let is_in_local_network = self.mac.is_some() || self.lookups.failure.is_some();
-        is_in_local_network && self.has_other_router && !self.has_reached_kubelet
+        self.mac.is_some() && self.has_other_router && !self.has_reached_kubelet
     }
 
     /// Returns whether the kubelet's port is to show that the responding device is the board. It is
@@ -217,14 +216,23 @@ impl ProbeState {
         self.connections.record_failure(*kubelet);
 
         let ignored_lookups = if self.mac.is_some() { 0 } else { IGNORED_FIRST_LOOKUPS };
-        let has_left_network =
-            is_unresolved && self.lookups.conclusive_failures() > ignored_lookups;
+        // Its kubelet cannot renew the lease while the servers' K3s starts.
+        let is_at_another_site = self.has_other_router && self.mac.is_none();
+        let has_left_network = is_unresolved
+            && !is_at_another_site
+            && self.lookups.conclusive_failures() > ignored_lookups;
         let has_stopped_responding =
             self.responds_when_up && self.connections.conclusive_failures() > 0;
 
         let is_down =
             (has_left_network || has_stopped_responding) && !self.may_be_of_another_device();
-        self.reachability = if is_down { Reachability::Down } else { Reachability::Unknown };
+        self.reachability = if is_down {
+            Reachability::Down
+        } else if is_unresolved {
+            Reachability::Unresolved
+        } else {
+            Reachability::Unknown
+        };
     }
 }
 
@@ -394,6 +402,25 @@ mod tests {
         // The kernel drops the entry, and then the kubelet is late.
         assert_eq!(probe_for_ten_seconds(&mut worker, false, OTHER), 0);
         assert_eq!(probe_for_ten_seconds(&mut worker, false, UNRESOLVED), 0);
+        assert_eq!(worker.reachability, Reachability::Unresolved);
+    }
+
+    #[test]
+    fn distant_worker_that_has_responded_at_its_second_address_is_down_when_that_ends() {
+        let mut worker = board(false);
+        worker.target.has_other_router = Some(true);
+        probe_during_renewals(&mut worker, true, UNRESOLVED);
+
+        assert_eq!(probe_for_ten_seconds(&mut worker, false, UNRESOLVED), 5);
+    }
+
+    #[test]
+    fn worker_behind_another_router_is_not_down_although_its_kubelet_cannot_renew() {
+        let mut worker = board(false);
+        worker.target.has_other_router = Some(true);
+        for _ in 0..3 {
+            assert_eq!(probe_for_ten_seconds(&mut worker, false, UNRESOLVED), 0);
+        }
     }
 
     #[test]
