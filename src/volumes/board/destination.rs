@@ -15,18 +15,24 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{CWD, RenameFlags};
 
-use super::fetch::{self, RESERVE_PERCENT};
+use super::fetch;
 use super::open_generation::OpenGeneration;
 use crate::board::instant::{self, FreeSpace};
+use crate::model::card_space;
 use crate::model::failure::{Context as _, Result, VolumeFailure};
 use crate::model::snapshot_paths::VOLUME;
+use crate::model::state::Volume;
 use crate::rules::restore::search::VolumePath;
 use k3s_server_base::formatting::size;
+use k3s_server_base::hardware;
 
 /// The name of the subdirectory. No copy has such a name at its top.
 const STAGING: &str = ".k3s-server.partial";
 
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);
+
+/// The share of its disk that a small fetch leaves free.
+const SMALL_RESERVE_PERCENT: u64 = 2;
 
 /// A directory that was found to be empty or missing.
 pub(super) struct Destination {
@@ -60,7 +66,12 @@ fn is_safe_parent(parent: &Metadata) -> bool {
 }
 
 impl Destination {
-    pub(super) fn check(named: &Path) -> Result<Self> {
+    /// Checks a directory. The pods of this board's `volumes` may have the id of root or of the
+    /// operator. Their paths are not resolved, because one may be on an NFS server that is off.
+    pub(super) fn check<'a>(
+        named: &Path,
+        mut volumes: impl Iterator<Item = &'a Volume>,
+    ) -> Result<Self> {
         let action = format!("write to {}", named.display());
         let refusal = |cause: &str| {
             VolumeFailure::other(format!("cannot {action}: {cause}")).with_fix(
@@ -75,13 +86,25 @@ impl Destination {
         };
         let parent = fs::canonicalize(parent)
             .map_err(|error| refusal(&format!("cannot find its parent: {error}")))?;
+        let path = parent.join(name);
+        let contains_it = |top: &Path| path.starts_with(top) || absolute.starts_with(top);
+        if let Some(volume) = volumes.find(|it| it.path.is_absolute() && contains_it(&it.path)) {
+            return Err(refusal(&format!("the pods of {} can change it", volume.claim)));
+        }
+
+        let device = fs::metadata(&parent).cannot(&action)?.dev();
         for ancestor in parent.ancestors() {
-            if !is_safe_parent(&fs::symlink_metadata(ancestor).cannot(&action)?) {
+            let metadata = fs::symlink_metadata(ancestor).cannot(&action)?;
+            if !is_safe_parent(&metadata) {
                 return Err(refusal(&format!("other users can change {}", ancestor.display())));
+            }
+            // Debian 13 lets /tmp take half of a board's memory.
+            let is_temporary = metadata.mode() & STICKY != 0 && metadata.dev() == device;
+            if is_temporary && hardware::is_volatile(ancestor) {
+                return Err(refusal(&format!("{} is in memory", ancestor.display())));
             }
         }
 
-        let path = parent.join(name);
         let exists = match fs::symlink_metadata(&path) {
             Ok(found) if found.is_symlink() => return Err(refusal("it is a symbolic link")),
             Ok(found) if !found.is_dir() => return Err(refusal("it is not a directory")),
@@ -104,12 +127,9 @@ impl Destination {
         path: &VolumePath,
         print: &mut dyn FnMut(&str),
     ) -> Result<()> {
-        // The volume's own parents have kept other users from its files, which may be setuid.
         let action = format!("write to {}", self.path.display());
         let create = |directory: &Path| DirBuilder::new().mode(0o700).create(directory);
-        if self.exists {
-            fs::set_permissions(&self.path, Permissions::from_mode(0o700)).cannot(&action)?;
-        } else {
+        if !self.exists {
             create(&self.path).cannot(&action)?;
         }
         let staging = self.path.join(STAGING);
@@ -132,6 +152,9 @@ impl Destination {
     /// Moves the restored entries out of the subdirectory, and replaces nothing.
     fn take(&self, staging: &Path) -> Result<()> {
         let action = format!("move the files to {}", self.path.display());
+        // The volume's own parents have kept other users from its files, which may be setuid.
+        fs::set_permissions(&self.path, Permissions::from_mode(0o700)).cannot(&action)?;
+
         for entry in fs::read_dir(staging.join(VOLUME)).cannot(&action)? {
             let entry = entry.cannot(&action)?;
             let to = self.path.join(entry.file_name());
@@ -171,6 +194,12 @@ impl Progress<'_> {
     }
 }
 
+/// Returns the share of a disk that must stay free. A card deletes old copies to regain its
+/// reserve, so only a fetch of at most a thousandth of the disk may use that.
+const fn reserve_percent(bytes: u64, capacity: u64) -> u64 {
+    if bytes <= capacity / 1_000 { SMALL_RESERVE_PERCENT } else { card_space::RESERVE_PERCENT }
+}
+
 fn write(
     generation: &OpenGeneration<'_>,
     path: &VolumePath,
@@ -178,7 +207,9 @@ fn write(
     print: &mut dyn FnMut(&str),
 ) -> Result<()> {
     let (selection, needs) = generation.select(path, staging)?;
-    fetch::check_space(staging, needs, RESERVE_PERCENT).map_err(|failure| {
+    let capacity = FreeSpace::of(staging).cannot("read the free space")?.capacity;
+    let reserve = reserve_percent(needs.bytes, capacity);
+    fetch::check_space(staging, needs, reserve).map_err(|failure| {
         failure.with_fix("name a smaller path, or a directory on another disk")
     })?;
 
@@ -190,7 +221,7 @@ fn write(
     });
     let watch = || {
         progress.borrow_mut().print_if_due(staging)?;
-        fetch::check_not_filling(staging, RESERVE_PERCENT)
+        fetch::check_not_filling(staging, reserve)
     };
     fetch::restore_snapshots(generation.restic, &generation.stored, &selection, staging, &watch)
 }

@@ -17,7 +17,7 @@ use crate::model::generations::{self, ResticSnapshot};
 use crate::model::protocol::{SessionRequest, VolumeJob};
 use crate::model::records::BackupTarget;
 use crate::model::secrets;
-use crate::model::state::VolumeClusterState;
+use crate::model::state::{NO_NODE, Volume, VolumeClusterState};
 use crate::rules::choice::{Candidate, Source};
 use crate::rules::restore::search::FileQuery;
 use k3s_server_appliance::boards;
@@ -96,13 +96,21 @@ impl CopyReader {
         print: &mut dyn FnMut(&str),
     ) -> Result<Candidate> {
         let generations = query.generations(&self.state)?;
-        let destination = Destination::check(into)?;
+        let destination = Destination::check(into, self.local_volumes())?;
 
         let mut search = Search::start(self)?;
         let found = search.find(query, &generations, print)?.generation;
         print(&format!("reading {found}"));
         destination.fill(&search.open(&found)?, &query.path, print).map_err(with_fix)?;
         Ok(found)
+    }
+
+    /// Returns the volumes that a pod on this board can mount.
+    fn local_volumes(&self) -> impl Iterator<Item = &Volume> {
+        self.state.volumes.values().filter(|volume| {
+            let board = self.state.board_of(&volume.node);
+            volume.node == NO_NODE || board.is_some_and(|it| it.name == self.credentials.board)
+        })
     }
 }
 

@@ -108,6 +108,34 @@ fn deleted_file_of_a_deleted_claim_comes_back_from_a_card_and_from_a_bucket() {
     }
     assert!(refusal(&lab, "disk", "other").contains("needs 3.0 MiB"));
     assert_eq!(shell(&lab.spare_disk(), "find disk empty shared -mindepth 1"), "");
+    assert_eq!(shell(&lab.spare_disk(), "stat -c %a disk"), "755\n");
+}
+
+#[test]
+fn files_go_neither_into_a_volume_nor_into_memory_but_a_small_one_fits_on_a_nearly_full_disk() {
+    let mut lab = Lab::new(2, "");
+    lab.enable(&[]);
+    lab.succeeds(&["backup"]);
+
+    // A pod may run as root, so the modes of its volume prove nothing.
+    lab.store_volume_on("pi-1", "pvc-2", "other");
+    let volume = lab.seen_by_agents(std::path::Path::new("pvc-2"));
+    std::fs::create_dir_all(&volume).unwrap();
+    let into = format!("--into={volume}/found");
+    let refused = lab.read_copy(&["get", CLAIM, "data", &into]).err;
+    assert!(refused.contains("/other") && refused.contains("--into"), "{refused}");
+
+    let in_memory = tempfile::tempdir_in("/dev/shm").unwrap();
+    let into = format!("--into={}", in_memory.path().display());
+    let refused = lab.read_copy(&["get", CLAIM, "data", &into]).err;
+    assert!(refused.contains("/var/tmp"), "{refused}");
+
+    shell(
+        &lab.spare_disk(),
+        "mkdir full; mount -t tmpfs -o size=20M,mode=755 full full; fallocate -l 19M full/own",
+    );
+    get(&lab, "full/found", &[], "data");
+    assert_eq!(shell(&directory(&lab, "full/found"), "ls"), "data\n");
 }
 
 /// With `VOLUME_MEGABYTES=1000` and `--nocapture`, this prints the time for a volume of that size.

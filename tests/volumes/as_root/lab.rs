@@ -349,7 +349,7 @@ impl Lab {
         CommandResult::of(command.env("PATH", std::env::var("PATH").unwrap()))
     }
 
-    /// Returns a disk for fetched files. `volume get` keeps a tenth of its destination's disk free,
+    /// Returns a disk for fetched files. `volume get` keeps 12 % of its destination's disk free,
     /// which this machine's own disk may not have.
     pub fn spare_disk(&self) -> PathBuf {
         let mount = "mountpoint -q spare || \
