@@ -133,6 +133,41 @@ fn an_interrupted_restore_starts_three_times_and_another_failure_is_final() {
 }
 
 #[test]
+fn only_a_restore_from_another_volume_ends_the_first_day_of_a_new_one() {
+    for (source, is_still_new) in [("pv", true), ("earlier", false)] {
+        let mut state = cluster();
+        record(&mut state).created_at = Some(NOW - HOUR);
+        request_move(&mut state, "pi-1");
+        if let VolumeAction::Restore(order) =
+            &mut record(&mut state).request.as_mut().unwrap().action
+        {
+            source.clone_into(&mut order.source);
+        }
+
+        let job = schedule::next_job(&state, "pi-1").unwrap();
+        let result = JobResult::new(job, Ok(String::new()));
+        let finished = jobs::finish(&state, "pi-1", &result).unwrap();
+        apply(&mut state, finished);
+
+        let is_new = crate::rules::new_volumes::is_new(&state, &state.volumes["pv"]);
+        assert_eq!(is_new, is_still_new, "{source}");
+    }
+}
+
+#[test]
+fn volume_that_undelete_has_created_again_inherits_the_data_of_its_earlier_generations() {
+    for (copied_at, has_inherited_data) in [(NOW - HOUR, true), (NOW + HOUR, false)] {
+        let volume = Volume { created_at: NOW, ..cluster().volumes["pv"].clone() };
+        let mut record = VolumeRecord::default();
+        record.repository_mut(&server("pi-2")).generations = vec![generation(1, copied_at)];
+
+        crate::rules::new_volumes::note_restore(&mut record, &volume, "pv");
+
+        assert_eq!(record.has_inherited_data, has_inherited_data);
+    }
+}
+
+#[test]
 fn a_restore_waits_a_quarter_of_an_hour_for_its_source() {
     let mut state = cluster();
     request_move(&mut state, "pi-1");

@@ -698,6 +698,9 @@ pub struct VolumeRecord {
     /// Whether a store has found the volume gone within a day of its creation.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub was_deleted_while_new: bool,
+    /// Whether a restore has given the volume data from before its creation.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_inherited_data: bool,
 }
 
 impl VolumeRecord {

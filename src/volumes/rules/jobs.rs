@@ -16,7 +16,7 @@ use crate::model::records::{
 use crate::model::state::{Volume, VolumeClusterState};
 use crate::rules::changes::VolumeChanges;
 use crate::rules::schedule::{self, PendingRestore};
-use crate::rules::{apps, last_copy};
+use crate::rules::{apps, last_copy, new_volumes};
 use k3s_server_base::fix_steps;
 use k3s_server_base::formatting::size;
 use k3s_server_base::proto::etcdserverpb::TxnRequest;
@@ -336,6 +336,7 @@ fn use_restored_data(
     changes.place(volume, &order.node)?;
     clear_directory_failures(changes.record(&volume.name));
     record_choice(changes.record(&volume.name), restore, now);
+    new_volumes::note_restore(changes.record(&volume.name), volume, &order.source);
 
     if order.source != volume.name && order.generation.is_none() {
         // The directory has left its former volume, whose next survey describes what remains.

@@ -22,9 +22,10 @@ fn created_at(state: &VolumeClusterState, volume: &Volume) -> i64 {
     state.record(&volume.name).created_at.unwrap_or(volume.created_at)
 }
 
-/// Returns whether a volume is less than a day old.
+/// Returns whether a volume and its data are less than a day old.
 pub fn is_new(state: &VolumeClusterState, volume: &Volume) -> bool {
     is_first_day(state.now - created_at(state, volume))
+        && !state.record(&volume.name).has_inherited_data
 }
 
 fn is_first_day(age: i64) -> bool {
@@ -39,6 +40,17 @@ pub fn note_deletion(state: &VolumeClusterState, name: &str, record: &mut Volume
         record.was_deleted_while_new = false;
     } else if record.created_at.is_some_and(|created_at| is_first_day(state.now - created_at)) {
         record.was_deleted_while_new = true;
+    }
+}
+
+/// Notes in a record whether a restore from the volume `source` may have brought older data.
+///
+/// `undelete` creates a volume again under its name, and not every record has its first creation.
+pub fn note_restore(record: &mut VolumeRecord, volume: &Volume, source: &str) {
+    let created_at = record.created_at.unwrap_or(volume.created_at);
+    let mut generations = record.repositories.iter().flat_map(|it| &it.generations);
+    if source != volume.name || generations.any(|generation| generation.time < created_at) {
+        record.has_inherited_data = true;
     }
 }
 
@@ -60,7 +72,8 @@ pub fn was_deleted_on_first_day(state: &VolumeClusterState, name: &str) -> bool 
 /// Returns whether a volume got its latest copy while it was new.
 pub fn is_short_lived(record: &VolumeRecord) -> bool {
     let times = record.last_generation().zip(record.created_at);
-    times.is_some_and(|(last, created_at)| last.time - created_at < NEW_FOR)
+    !record.has_inherited_data
+        && times.is_some_and(|(last, created_at)| last.time - created_at < NEW_FOR)
 }
 
 /// Returns whether a volume has got its first files since a repository got an empty copy of it. The

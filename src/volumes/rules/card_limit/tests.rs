@@ -347,6 +347,16 @@ fn only_copy_of_a_claim_stays_unless_that_claim_is_known_to_have_gone_on_its_fir
 }
 
 #[test]
+fn only_copy_of_restored_data_stays_although_its_new_claim_has_gone_on_its_first_day() {
+    let home = || Fixture::new().with_new("app", 60, 1).deleted("app").with("b", &[]);
+    assert_eq!(home().asking("b", 60).run(), ["all of app"]);
+
+    let mut restored = home();
+    restored.state.records.get_mut("app").unwrap().0.has_inherited_data = true;
+    assert_eq!(restored.asking("b", 60).run(), [""; 0]);
+}
+
+#[test]
 fn last_copy_of_a_new_volume_takes_the_space_of_first_day_copies_but_no_history() {
     let home = |age| {
         let fixture = Fixture::new().with("ledger", &[15; 4]).with_new("tried", 30, 2);
