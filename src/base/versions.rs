@@ -193,8 +193,8 @@ mod tests {
     }
 
     #[test]
-    fn oldest_peer_is_no_later_release() {
-        assert!(OLDEST_PEER <= ReleaseNumber::parse(THIS.name).unwrap());
+    fn oldest_peer_is_an_earlier_release() {
+        assert!(OLDEST_PEER < ReleaseNumber::parse(THIS.name).unwrap());
     }
 
     #[test]
