@@ -39,7 +39,7 @@ pub struct VolumeJobs {
     pub has_s3: bool,
     /// The bucket and the folder of those settings.
     pub bucket: Option<String>,
-    /// Whether the monitor that has published this section has stopped since.
+    /// Whether the monitor that has published this section has stopped or failed since.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_outdated: bool,
 }

@@ -101,15 +101,12 @@ impl StoppedMonitor {
     /// Derives them from the monitor's last sections. The store still runs and takes copies, and a
     /// rollout still waits for a restore, but no board is started for a job that may be done.
     pub fn after(facts: StoreFacts, jobs: Option<VolumeJobs>) -> Self {
-        Self {
-            facts: StoreFacts { is_monitor_stopped: true, ..facts },
-            jobs: jobs.map(|jobs| VolumeJobs {
-                boards: BTreeSet::new(),
-                is_outdated: true,
-                ..jobs
-            }),
-        }
+        Self { facts: StoreFacts { is_monitor_stopped: true, ..facts }, jobs: jobs.map(outdated) }
     }
+}
+
+fn outdated(jobs: VolumeJobs) -> VolumeJobs {
+    VolumeJobs { boards: BTreeSet::new(), is_outdated: true, ..jobs }
 }
 
 /// Withdraws the results of a monitor that has stopped in a process that goes on.
@@ -130,11 +127,13 @@ impl Monitor {
     }
 
     async fn iterate(&mut self) -> Result<()> {
-        let reports = self.client.reports().await.cannot("read the servers' reports")?;
+        let reports = self.client.reports().await.inspect_err(|_| self.outdate_jobs());
+        let reports = reports.cannot("read the servers' reports")?;
         let now = unix(self.env.clock.wall());
         let has_changed = match self.cache.refresh(&self.client, &reports, now).await {
             Ok(has_changed) => has_changed,
             Err(failure) => {
+                self.outdate_jobs();
                 // The passwords must follow a new token even beside a record that cannot be read.
                 let state = reading::without_volumes(&self.client.view(), &reports, now)?;
                 self.sealer.iterate(&self.client, &state, &self.settings.facts).await?;
@@ -169,6 +168,14 @@ impl Monitor {
             return Ok(());
         }
         tokio::time::timeout(WRITE_TIMEOUT, self.write(&reports)).await.unwrap_or(Ok(()))
+    }
+
+    /// Keeps workers and rollouts from acting on jobs that this monitor can no longer update.
+    fn outdate_jobs(&mut self) {
+        self.quiet_until = None;
+        if let Some(jobs) = self.client.published() {
+            self.client.publish(&outdated(jobs));
+        }
     }
 
     /// Stores what a restore of the datastore could undo.

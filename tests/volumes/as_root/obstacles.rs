@@ -1,8 +1,11 @@
 //! Volumes that must not or cannot be copied as they are: those on an encrypted device or on another
-//! kind of file system, and those on a board without memory.
+//! kind of file system, those on a board without memory, and those beside an unreadable record.
 
 use std::os::unix::fs::MetadataExt as _;
 
+use k3s_server::boards::fetch_reports;
+use k3s_server::boards::volume_jobs::VolumeJobs;
+use k3s_server::client::block_on;
 use nix::sys::stat::{major, minor};
 
 use super::lab::{CLAIM, Lab, OWNER, RECEIVER, VOLUME, shell};
@@ -105,4 +108,21 @@ fn backup_stops_when_memory_gets_short_and_succeeds_later() {
 
     set_available(1 << 20);
     lab.succeeds(&["backup"]);
+}
+
+#[test]
+fn jobs_of_a_monitor_that_cannot_read_its_state_count_as_outdated() {
+    let mut lab = Lab::new(2, "");
+    lab.enable(&[]);
+    let is_outdated = || {
+        let reports = block_on(fetch_reports(&lab.datastore())).unwrap().ok()?;
+        Some(reports[0].section::<VolumeJobs>()?.is_outdated)
+    };
+    until("the monitor has published its jobs", || is_outdated() == Some(false));
+
+    lab.put("/k3s-server/volumes/damaged", b"garbage");
+    until("the jobs are outdated", || is_outdated() == Some(true));
+
+    lab.put("/k3s-server/volumes/damaged", b"{}");
+    until("the jobs are current again", || is_outdated() == Some(false));
 }
