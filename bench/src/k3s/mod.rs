@@ -106,26 +106,45 @@ pub fn run(options: &BTreeMap<String, String>, directory: &Path) -> Result<(), B
     let mut results = Results::resume(directory, format!("{stamps:?} {lengths:?}"));
     let heading = heading(&programs, lengths);
     for (card, cases) in &plan {
-        for (count, datastore) in
-            [3, 1].into_iter().flat_map(|n| columns.iter().map(move |it| (n, *it)))
-        {
-            let (mut running, subject) = (None, datastore.name());
+        for Turn { servers: count, round: number, datastore } in turns(rounds, &columns) {
+            let mut running = None;
+            let subject = datastore.name();
             for (case, scenario) in cases.iter().filter(|case| case.1.runs_on(count, datastore)) {
-                while results.fresh_rounds(case, subject) < rounds {
-                    let servers = match &mut running {
-                        Some(servers) => servers,
-                        None => running.insert(Servers::start(&programs, datastore, card, count)?),
-                    };
-                    let round = scenario.run(servers, lengths)?;
-                    println!("{case}, {subject}: {:.1?}", round.measures);
-                    results.add(case, subject, round);
-                    results.write(directory, &heading)?;
+                if results.fresh_rounds(case, subject) > number {
+                    continue;
                 }
+                let servers = match &mut running {
+                    Some(servers) => servers,
+                    None => running.insert(Servers::start(&programs, datastore, card, count)?),
+                };
+                let round = scenario.run(servers, lengths)?;
+                println!("{case}, {subject}: {:.1?}", round.measures);
+                results.add(case, subject, round);
+                results.write(directory, &heading)?;
             }
         }
     }
     println!("{heading}\n{}\nwritten to {}", results.table(), directory.display());
     Ok(())
+}
+
+/// One round of all cases on a new cluster.
+struct Turn {
+    servers: usize,
+    round: usize,
+    datastore: Datastore,
+}
+
+/// Returns the turns on one card. The datastores alternate, so that a change of the machine's speed
+/// affects all of them.
+fn turns(rounds: usize, columns: &[Datastore]) -> Vec<Turn> {
+    let mut turns = Vec::new();
+    for servers in [3, 1] {
+        for round in 0..rounds {
+            turns.extend(columns.iter().map(|&datastore| Turn { servers, round, datastore }));
+        }
+    }
+    turns
 }
 
 /// Returns the datastores with these names, or all of them.
@@ -190,6 +209,14 @@ fn heading(programs: &Programs, lengths: Lengths) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn datastores_alternate_from_round_to_round() {
+        let columns = [Datastore::ALL[0], Datastore::ALL[1]];
+        let of_three = turns(2, &columns).into_iter().filter(|turn| turn.servers == 3);
+        let names: Vec<_> = of_three.map(|turn| turn.datastore.name()).collect();
+        assert_eq!(names, columns.map(Datastore::name).repeat(2));
+    }
 
     #[test]
     fn later_cards_run_stall_cases_only_when_selected() {
