@@ -13,6 +13,7 @@ use crate::limit::{self, Limit};
 use crate::load::watchers::Watchers;
 use crate::load::{Recorder, apps, burst, kubernetes, puts, short_leases, updates};
 use crate::measures::{Measures, between};
+use crate::neighbour::BusyDatabase;
 use crate::plan::{Group, OtherWrites, StalledCard, Work};
 use crate::rig::Medium;
 use crate::subject::{Kind, Subject};
@@ -90,7 +91,7 @@ pub async fn run_group(
     }
     for work in fresh {
         let case = match work {
-            Work::Idle | Work::Apps | Work::KubeVip | Work::ShortLeases => {
+            Work::Idle | Work::Apps | Work::Database | Work::KubeVip | Work::ShortLeases => {
                 wear(group, work, subjects, settings).await?
             }
             _ => alone(group, work, subjects, settings).await?,
@@ -177,8 +178,8 @@ async fn rounds(
 
 /// Returns whether a subject runs a workload. kine is a single server, and accepts only updates.
 fn runs_workload(subject: &Subject, group: &Group, work: Work) -> bool {
-    // A lease's duration matters only with the `wal-linger` of an SD card.
-    if matches!(work, Work::KubeVip | Work::ShortLeases) {
+    // These matter only with the `wal-linger` of an SD card.
+    if matches!(work, Work::Database | Work::KubeVip | Work::ShortLeases) {
         return subject.kind == Kind::Etcd || !subject.settings.is_empty();
     }
 
@@ -429,6 +430,7 @@ async fn wear(
     settings: &Settings,
 ) -> Result<Case, Failure> {
     let mut clusters = Vec::new();
+    let mut databases = Vec::new();
     for subject in subjects.iter().filter(|subject| runs_workload(subject, group, work)) {
         let mut cluster = start(group, subject, settings, 0, clusters.len()).await?;
         // Write as many objects as a small cluster has.
@@ -439,6 +441,9 @@ async fn wear(
         cluster.restart_all().await?;
         cluster.wait_until_quiet().await?;
         for medium in &cluster.media {
+            if work == Work::Database {
+                databases.push(BusyDatabase::create(medium, subject.kind)?);
+            }
             sys::sync_file_system(&medium.path())?;
             medium.slow(true)?;
         }
@@ -457,6 +462,12 @@ async fn wear(
         before.push(cluster.sample().await?);
         tasks.push(tokio::spawn(simulate_cluster(connections, work, length)));
     }
+    let mut running = tokio::task::JoinSet::new();
+    for database in databases {
+        running.spawn_blocking(move || database.run(length));
+    }
+    running.join_all().await.into_iter().collect::<Result<(), _>>()?;
+
     let mut case = Case { name: group.case(work), ..Case::default() };
     for ((cluster, before), task) in clusters.iter().zip(before).zip(tasks) {
         let recorder = task.await?;

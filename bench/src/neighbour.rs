@@ -10,6 +10,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use crate::rig::Medium;
+use crate::subject::Kind;
 use crate::sys;
 
 const MIB: usize = 1 << 20;
@@ -73,10 +74,38 @@ impl Neighbour {
         let began = Instant::now();
         let done = match self {
             Self::Pull => pull(home, length.as_secs() as usize)? as f64 / 1e6,
-            Self::Database => commit(home, began + length)? as f64,
+            Self::Database => commit(home, began + length, Duration::ZERO)? as f64,
             Self::Reader => read(home, began + length)? as f64 / 1e6,
         };
         Ok(done / began.elapsed().as_secs_f64())
+    }
+}
+
+/// An app's database that commits once a second, for the wear of its card.
+pub struct BusyDatabase {
+    home: PathBuf,
+    /// Whether the card also takes the writes of volume backups, which stock K3s does not make.
+    has_copies: bool,
+}
+
+impl BusyDatabase {
+    /// What the copies of such a database write in a day, on its own card and on the receiving one
+    /// together. `make bench-volumes APP=postgres` measures that.
+    const COPIED_MIB_PER_DAY: u64 = 1_200;
+
+    pub fn create(card: &Medium, datastore: Kind) -> Result<Self, Box<dyn Error>> {
+        Ok(Self { home: make_home(card)?, has_copies: datastore != Kind::Etcd })
+    }
+
+    pub fn run(&self, length: Duration) -> io::Result<()> {
+        let end = Instant::now() + length;
+        if self.has_copies {
+            let mebibytes = Self::COPIED_MIB_PER_DAY * length.as_secs() / 86_400;
+            let mut copy = File::create(self.home.join("copy"))?;
+            (0..mebibytes).try_for_each(|_| copy.write_all(&vec![5; MIB]))?;
+            copy.sync_all()?;
+        }
+        commit(&self.home, end, Duration::from_secs(1)).map(drop)
     }
 }
 
@@ -102,8 +131,8 @@ fn pull(home: &Path, scale: usize) -> io::Result<usize> {
 }
 
 /// Imitates a database. Each commit syncs a growing log and changes four pages, which are synced
-/// every 200 commits.
-fn commit(home: &Path, end: Instant) -> io::Result<u64> {
+/// every 200 commits. It waits for `pause` after each one.
+fn commit(home: &Path, end: Instant, pause: Duration) -> io::Result<u64> {
     let table = File::options().write(true).open(home.join("table"))?;
     let (mut log, random) = (File::create(home.join("log"))?, RandomState::new());
     let mut commits = 0;
@@ -118,6 +147,7 @@ fn commit(home: &Path, end: Instant) -> io::Result<u64> {
         if commits % 200 == 0 {
             table.sync_data()?;
         }
+        thread::sleep(pause);
     }
     table.sync_data()?;
     Ok(commits)

@@ -57,6 +57,8 @@ pub enum Work {
     Idle,
     /// The same cluster with add-ons, GitOps and a CronJob.
     Apps,
+    /// The idle cluster with a busy database on each card.
+    Database,
     /// The idle cluster with kube-vip's lease of 5 s.
     KubeVip,
     /// The idle cluster with leases of 3, 5 and 15 s, whose late renewals are counted.
@@ -93,6 +95,7 @@ impl Work {
             self,
             Self::Idle
                 | Self::Apps
+                | Self::Database
                 | Self::KubeVip
                 | Self::ShortLeases
                 | Self::Memory
@@ -133,6 +136,7 @@ impl fmt::Display for Work {
             Self::Roll => write!(f, "roll"),
             Self::Idle => write!(f, "idle"),
             Self::Apps => write!(f, "apps"),
+            Self::Database => write!(f, "database"),
             Self::KubeVip => write!(f, "kube-vip"),
             Self::ShortLeases => write!(f, "short-leases"),
             Self::Memory => write!(f, "memory"),
@@ -191,6 +195,7 @@ pub fn everything() -> Vec<Group> {
         Work::Upkeep,
         Work::Idle,
         Work::Apps,
+        Work::Database,
         Work::KubeVip,
         Work::ShortLeases,
         Work::Memory,

@@ -92,7 +92,7 @@ const MORE: &[&str] = &[
 ];
 
 /// The ends of the names of the cases whose bytes are extrapolated to a day.
-const WEAR_CASES: [&str; 4] = ["/idle", "/apps", "/kube-vip", "/short-leases"];
+const WEAR_CASES: [&str; 5] = ["/idle", "/apps", "/database", "/kube-vip", "/short-leases"];
 
 /// Writes the results of all cases to `dir`, as JSON, as a table and as plots.
 pub fn write(
