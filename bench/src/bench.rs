@@ -178,7 +178,7 @@ async fn rounds(
 
 /// Returns whether a subject runs a workload. kine is a single server, and accepts only updates.
 fn runs_workload(subject: &Subject, group: &Group, work: Work) -> bool {
-    // These matter only with the `wal-linger` of an SD card.
+    // These workloads matter only with the `wal-linger` of an SD card.
     if matches!(work, Work::Database | Work::KubeVip | Work::ShortLeases) {
         return subject.kind == Kind::Etcd || !subject.settings.is_empty();
     }

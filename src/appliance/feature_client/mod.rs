@@ -34,7 +34,7 @@ pub use messages::{FeatureMessage, Leadership, MESSAGE_BYTES_MAX};
 /// from a response that is too large.
 const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 
-/// The size of a section's JSON. A message has that text as a string, which at most doubles it.
+/// The limit for a section's JSON. A message has that text as a string, which at most doubles it.
 const SECTION_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 2 - 1_024;
 
 /// A handle to the local server. Clones share their state.

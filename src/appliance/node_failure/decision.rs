@@ -37,7 +37,7 @@ pub(super) struct FailoverSection {
     /// there.
     #[serde(rename = "terms")]
     pub(super) policy: Option<LeasePolicy>,
-    /// The Nodes that the server has confirmed down.
+    /// The Nodes that the server has confirmed down, or whose addresses it cannot resolve.
     #[serde(rename = "off")]
     pub(super) down: BTreeSet<String>,
     /// Whether the server's board is shutting down.
@@ -51,7 +51,7 @@ pub(super) enum Reachability {
     Responding,
     /// The board does not respond, although it would if it were running.
     Down,
-    /// The board's address does not resolve, but has not while the board was running either.
+    /// The ARP lookup of the board's address fails, but the board may be running at another site.
     Unresolved,
     #[default]
     Unknown,
@@ -301,7 +301,7 @@ pub(super) struct FailureDetector {
     /// lease restarts a Node's time.
     servers_down: UnchangedSince<NodeId, Instant>,
     nodes_down: UnchangedSince<i64, Instant>,
-    /// The same times for the Nodes that are down or [`Reachability::Unresolved`].
+    /// The times since which Nodes have been down or [`Reachability::Unresolved`].
     nodes_missing: UnchangedSince<i64, Instant>,
     /// The Nodes that have responded since the last blackout. Any other Node may just be booting
     /// late.

@@ -216,7 +216,7 @@ impl ProbeState {
         self.connections.record_failure(*kubelet);
 
         let ignored_lookups = if self.mac.is_some() { 0 } else { IGNORED_FIRST_LOOKUPS };
-        // Its kubelet cannot renew the lease while the servers' K3s starts.
+        // A distant kubelet cannot refute failed lookups while the servers' K3s is starting.
         let is_at_another_site = self.has_other_router && self.mac.is_none();
         let has_left_network = is_unresolved
             && !is_at_another_site
