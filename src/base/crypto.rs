@@ -13,6 +13,17 @@ pub fn provider() -> CryptoProvider {
     provider
 }
 
+/// Returns [`provider`] for a listener, which offers no key exchange with P-384.
+///
+/// A rustls server ignores the order of its groups, and chooses P-384 whenever the client knows it.
+/// That also costs a round trip, because clients send their first key for X25519. Every client of
+/// TLS 1.3 must support P-256, which remains.
+pub fn server_provider() -> CryptoProvider {
+    let mut provider = provider();
+    provider.kx_groups.retain(|group| group.name() != NamedGroup::secp384r1);
+    provider
+}
+
 #[allow(
     deprecated,
     reason = "rustls prefers aws-lc for its post-quantum key exchange; Cargo.toml says why ring is used"

@@ -22,7 +22,7 @@ use k3s_server::token::AuthorityHash;
 use k3s_server::types::{ClusterId, NodeId};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::{ClientConfig, RootCertStore, ServerConfig};
+use rustls::{ClientConfig, HandshakeKind, NamedGroup, RootCertStore, ServerConfig};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 use tokio::sync::watch;
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
@@ -182,6 +182,19 @@ fn foreign_client(authority: &Path, pair: Option<&ClientPaths>) -> Arc<ClientCon
         }
     };
     Arc::new(config)
+}
+
+#[tokio::test]
+async fn server_accepts_the_first_key_of_a_client_that_also_knows_p384() {
+    let (_node, pki) = bootstrapped().await;
+    let paths = pki.paths(CertificateRole::Client);
+    let client = foreign_client(&paths.authority, Some(&paths));
+
+    let (accepted, _) = handshake(pki.accept(Port::Clients).unwrap(), client).await.unwrap();
+
+    let connection = accepted.get_ref().1;
+    assert_eq!(connection.negotiated_key_exchange_group().unwrap().name(), NamedGroup::X25519);
+    assert_eq!(connection.handshake_kind(), Some(HandshakeKind::Full));
 }
 
 #[tokio::test]

@@ -26,7 +26,7 @@ use rustls::{
     RootCertStore, ServerConfig, SignatureScheme, SupportedProtocolVersion,
 };
 
-use k3s_server_base::crypto::{has_aes_instructions, provider};
+use k3s_server_base::crypto::{has_aes_instructions, provider, server_provider};
 use k3s_server_base::types::{ClusterId, NodeId};
 
 use super::CertificateOwner;
@@ -178,7 +178,7 @@ impl Tls {
     }
 
     pub(super) fn accept(&self, port: Port) -> Result<Arc<ServerConfig>, Error> {
-        let provider = Arc::clone(&self.provider);
+        let provider = Arc::new(server_provider());
         let builder = ServerConfig::builder_with_details(provider, self.clock.clone())
             .with_protocol_versions(port.versions())?;
         let builder = match port.caller() {

@@ -68,7 +68,7 @@ fn acceptor(tls: &Path) -> Result<TlsAcceptor> {
     let action = "load the server's certificate";
     let chain = CertificateDer::pem_file_iter(tls.join("server.crt")).cannot(action)?;
     let key = PrivateKeyDer::from_pem_file(tls.join("server.key")).cannot(action)?;
-    let provider = Arc::new(k3s_server_base::crypto::provider());
+    let provider = Arc::new(k3s_server_base::crypto::server_provider());
     let builder = ServerConfig::builder_with_provider(provider);
     let builder = builder.with_protocol_versions(&[&rustls::version::TLS13]).cannot(action)?;
     let config = builder.with_no_client_auth().with_single_cert(chain.flatten().collect(), key);
