@@ -44,6 +44,8 @@ pub enum TaskFault {
     Stopped(String),
     /// The task runs, but skips these objects to stay within its memory.
     LeavesOut(String),
+    /// The task runs, but its result is not reported, because it has more bytes than the limit.
+    ReportTooLarge { bytes: usize, limit: usize },
 }
 
 #[derive(Debug, Default)]

@@ -55,7 +55,7 @@ pub use checks::cluster_feature_checks::ClusterOverview;
 pub use checks::pods::PodList;
 pub use checks::probe_checks::of_local_probe;
 pub use checks::server_settings::keys_agreed_by_servers;
-pub use checks::task_checks::{has_stopped_task, publish_task_conditions};
+pub use checks::task_checks::{may_hide_conditions, publish_task_conditions};
 pub use checks::vxlan::VxlanMismatch;
 pub(crate) use condition::OF_A_LOST_BOARD;
 pub use condition::{Condition, Kind, Severity};

@@ -161,12 +161,9 @@ impl FeatureClient {
 
     /// Returns a failure for each section that is missing because of its size.
     pub fn failures(&self) -> Vec<TaskFailure> {
-        let failure = |(section, bytes)| TaskFailure {
+        let failure = |(section, &bytes)| TaskFailure {
             name: format!("report on {section}"),
-            fault: TaskFault::Failing(format!(
-                "its report has {bytes} bytes, and at most {SECTION_BYTES_MAX} fit; the cluster \
-                 has too many volumes or failing pods"
-            )),
+            fault: TaskFault::ReportTooLarge { bytes, limit: SECTION_BYTES_MAX },
         };
         lock(&self.0.oversized).iter().map(failure).collect()
     }

@@ -464,6 +464,15 @@ mod tests {
     const NOTHING: [&str; 0] = [];
 
     #[test]
+    fn every_kind_about_pods_apps_or_volumes_belongs_to_the_feature_process() {
+        for kind in Kind::ALL {
+            let subject = kind.id().split('-').next();
+            let is_about_workloads = matches!(subject, Some("pods" | "app" | "volume"));
+            assert_eq!(OF_FEATURE_PROCESS.contains(kind), is_about_workloads, "{kind:?}");
+        }
+    }
+
+    #[test]
     fn start_escalation_and_end_are_notified_once_and_brief_conditions_never() {
         let mut run = Run::new();
         let full = |severity| [condition(Kind::CardFull, severity)];

@@ -378,7 +378,7 @@ impl NotifyService {
 
         let reports = boards.all();
         state.notifier.observe(now, &conditions::list(&reports));
-        if conditions::has_stopped_task(&reports) {
+        if conditions::may_hide_conditions(&reports) {
             state.notifier.skip_feature_process(now);
         }
         state.missing_url.observe(now, self.timings.pause(DELAY), &without_receiver(&reports));

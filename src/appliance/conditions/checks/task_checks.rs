@@ -25,7 +25,7 @@ impl ReportSection for TaskConditions {
     const NAME: &str = "duties";
 }
 
-/// The report section that says whether a task of the server has stopped or is stuck.
+/// The report section that says whether a fault of one of the server's tasks hides its conditions.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 struct HasStoppedTask(bool);
 
@@ -33,8 +33,8 @@ impl ReportSection for HasStoppedTask {
     const NAME: &str = "has-stopped-task";
 }
 
-/// Returns whether a condition may be missing only because the task that finds it does not run.
-pub fn has_stopped_task(reports: &[ReportedBoard]) -> bool {
+/// Returns whether a condition may be missing only because the task that finds it cannot report.
+pub fn may_hide_conditions(reports: &[ReportedBoard]) -> bool {
     let mut responding = reports.iter().filter(|report| report.is_responding());
     responding.any(|report| report.section() == Some(HasStoppedTask(true)))
 }
@@ -64,8 +64,7 @@ fn publish(
     boards: &ReportRegistry,
     name: &str,
 ) {
-    let mut faults = failures.iter().map(|failure| &failure.fault);
-    let has_stopped = faults.any(|it| matches!(it, TaskFault::Stopped(_) | TaskFault::Stuck));
+    let has_stopped = failures.iter().any(|failure| hides_conditions(&failure.fault));
     boards.publish(&HasStoppedTask(has_stopped));
 
     let clock = boards.clock();
@@ -73,19 +72,52 @@ fn publish(
     boards.publish(&TaskConditions(tracker.update(found, clock.now(), unix(clock.wall()))));
 }
 
+const fn hides_conditions(fault: &TaskFault) -> bool {
+    matches!(fault, TaskFault::Stopped(_) | TaskFault::Stuck | TaskFault::ReportTooLarge { .. })
+}
+
 fn finding(name: &str, failures: &[TaskFailure]) -> Option<Finding> {
     let all = failures.iter().map(describe).reduce(|all, one| format!("{all}; {one}"))?;
-    let only_leave_out = failures.iter().all(|it| matches!(it.fault, TaskFault::LeavesOut(_)));
-    let remedy = if only_leave_out {
-        "delete the objects that are not needed, or make them smaller, with `kubectl`; the \
-         sentence names one of them by its key in the datastore"
-    } else {
-        "fix the reported cause, if there is one; otherwise run `systemctl restart k3s-server` \
-         on that server"
-    };
+    let remedy = Remedy::first_of(failures)?;
 
     let sentence = one_line(&format!("On {name}, the background task {all}"));
-    Some(Finding::new(Kind::TaskFailing, sentence, remedy).on(name))
+    Some(Finding::new(Kind::TaskFailing, sentence, remedy.text()).on(name))
+}
+
+/// The remedies for faults, in the order in which the operator should try them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Remedy {
+    Restart,
+    ShortenReport,
+    DeleteNamedObjects,
+}
+
+impl Remedy {
+    fn first_of(failures: &[TaskFailure]) -> Option<Self> {
+        let remedies = failures.iter().map(|failure| match failure.fault {
+            TaskFault::Stuck | TaskFault::Failing(_) | TaskFault::Stopped(_) => Self::Restart,
+            TaskFault::ReportTooLarge { .. } => Self::ShortenReport,
+            TaskFault::LeavesOut(_) => Self::DeleteNamedObjects,
+        });
+        remedies.min()
+    }
+
+    const fn text(self) -> &'static str {
+        match self {
+            Self::Restart => {
+                "fix the reported cause, if there is one; otherwise run `systemctl restart \
+                 k3s-server` on that server"
+            }
+            Self::ShortenReport => {
+                "for a report on pods, repair or scale down the apps that fail; for one on volumes, \
+                 delete the claims that are no longer needed"
+            }
+            Self::DeleteNamedObjects => {
+                "delete the objects that are not needed, or make them smaller, with `kubectl`; the \
+                 sentence names one of them by its key in the datastore"
+            }
+        }
+    }
 }
 
 fn describe(TaskFailure { name, fault }: &TaskFailure) -> String {
@@ -96,5 +128,24 @@ fn describe(TaskFailure { name, fault }: &TaskFailure) -> String {
         TaskFault::LeavesOut(objects) => {
             format!("\"{name}\" leaves out {objects}, to stay within its memory")
         }
+        TaskFault::ReportTooLarge { bytes, limit } => {
+            format!("\"{name}\" has a result of {bytes} bytes, but at most {limit} can be reported")
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn oversized_report_hides_conditions_and_needs_no_restart() {
+        let failure = |fault| TaskFailure { name: "task".to_owned(), fault };
+        let oversized = failure(TaskFault::ReportTooLarge { bytes: 2, limit: 1 });
+        assert!(hides_conditions(&oversized.fault));
+        assert_eq!(Remedy::first_of(std::slice::from_ref(&oversized)), Some(Remedy::ShortenReport));
+
+        let beside_a_stuck_task = [oversized, failure(TaskFault::Stuck)];
+        assert_eq!(Remedy::first_of(&beside_a_stuck_task), Some(Remedy::Restart));
     }
 }
