@@ -11,6 +11,8 @@ use std::fs::{self, DirBuilder, Metadata, Permissions};
 use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::thread;
 use std::time::{Duration, Instant};
 
 use rustix::fs::{CWD, RenameFlags};
@@ -30,6 +32,9 @@ use k3s_server_base::hardware;
 const STAGING: &str = ".k3s-server.partial";
 
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);
+
+/// The time after which the path of a volume counts as unreachable.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The share of its disk that a small fetch leaves free.
 const SMALL_RESERVE_PERCENT: u64 = 2;
@@ -65,12 +70,30 @@ fn is_safe_parent(parent: &Metadata) -> bool {
     is_private(parent) || (parent.uid() == 0 && parent.mode() & STICKY != 0)
 }
 
+/// Returns the volume whose directory contains a resolved path, even if a link leads to it.
+fn volume_containing<'a>(path: &Path, volumes: &[&'a Volume]) -> Option<&'a Volume> {
+    // A volume may be on an NFS server that is off, where its thread blocks until the command ends.
+    let (sender, resolved) = mpsc::channel();
+    for (index, volume) in volumes.iter().enumerate() {
+        let (sender, directory) = (sender.clone(), volume.path.clone());
+        thread::spawn(move || sender.send((index, fs::canonicalize(directory))));
+    }
+    drop(sender);
+
+    while let Ok((index, directory)) = resolved.recv_timeout(RESOLVE_TIMEOUT) {
+        if directory.is_ok_and(|directory| path.starts_with(directory)) {
+            return Some(volumes[index]);
+        }
+    }
+    None
+}
+
 impl Destination {
     /// Checks a directory. The pods of this board's `volumes` may have the id of root or of the
-    /// operator. Their paths are not resolved, because one may be on an NFS server that is off.
+    /// operator.
     pub(super) fn check<'a>(
         named: &Path,
-        mut volumes: impl Iterator<Item = &'a Volume>,
+        volumes: impl Iterator<Item = &'a Volume>,
     ) -> Result<Self> {
         let action = format!("write to {}", named.display());
         let refusal = |cause: &str| {
@@ -87,8 +110,9 @@ impl Destination {
         let parent = fs::canonicalize(parent)
             .map_err(|error| refusal(&format!("cannot find its parent: {error}")))?;
         let path = parent.join(name);
-        let contains_it = |top: &Path| path.starts_with(top) || absolute.starts_with(top);
-        if let Some(volume) = volumes.find(|it| it.path.is_absolute() && contains_it(&it.path)) {
+        let volumes: Vec<_> = volumes.filter(|volume| volume.path.is_absolute()).collect();
+        let by_name = volumes.iter().copied().find(|volume| absolute.starts_with(&volume.path));
+        if let Some(volume) = by_name.or_else(|| volume_containing(&path, &volumes)) {
             return Err(refusal(&format!("the pods of {} can change it", volume.claim)));
         }
 

@@ -125,10 +125,21 @@ fn files_go_neither_into_a_volume_nor_into_memory_but_a_small_one_fits_on_a_near
     let refused = lab.read_copy(&["get", CLAIM, "data", &into]).err;
     assert!(refused.contains("/other") && refused.contains("--into"), "{refused}");
 
+    // The same directory has a second path if a link leads to another disk.
+    let on_disk = directory(&lab, "linked");
+    std::fs::create_dir(&on_disk).unwrap();
+    std::fs::remove_dir(&volume).unwrap();
+    std::os::unix::fs::symlink(&on_disk, &volume).unwrap();
+    assert!(refusal(&lab, "linked/found", "data").contains("/other"));
+
     let in_memory = tempfile::tempdir_in("/dev/shm").unwrap();
     let into = format!("--into={}", in_memory.path().display());
     let refused = lab.read_copy(&["get", CLAIM, "data", &into]).err;
     assert!(refused.contains("/var/tmp"), "{refused}");
+    let advised = tempfile::tempdir_in("/var/tmp").unwrap();
+    let into = format!("--into={}", advised.path().display());
+    assert_eq!(lab.read_copy(&["get", CLAIM, "data", &into]).status, 0);
+    assert!(advised.path().join("data").exists());
 
     shell(
         &lab.spare_disk(),
