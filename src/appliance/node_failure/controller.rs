@@ -179,7 +179,7 @@ impl NodeFailureController {
         loop {
             if let Some(observation) = self.observe().await {
                 let actions = detector.decide(clock.now(), &observation);
-                self.report(detector.confirmed_down(clock.now()));
+                self.report(detector.confirmable_nodes(clock.now()));
                 for action in actions {
                     self.execute(action, &mut detector).await;
                 }

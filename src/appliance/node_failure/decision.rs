@@ -345,7 +345,7 @@ impl FailureDetector {
 
     /// Returns the Nodes that the leader may confirm down, for this server's report. They include
     /// the unresolved ones, or a server at another site would prevent every worker's failover.
-    pub(super) fn confirmed_down(&self, now: Instant) -> BTreeSet<String> {
+    pub(super) fn confirmable_nodes(&self, now: Instant) -> BTreeSet<String> {
         let missing = &self.nodes_missing;
         let names = missing.0.keys();
         names.filter(|node| missing.has_lasted(node, CONFIRM_AFTER, now)).cloned().collect()

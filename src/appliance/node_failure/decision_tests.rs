@@ -87,7 +87,7 @@ impl World {
                 server.reachability = reachability(&server.name, server.reachability);
                 server.is_reporting = server.reachability == Reachability::Responding;
                 if let Some(report) = server.report.as_mut().filter(|_| self.others_agree) {
-                    report.down = self.detector.confirmed_down(now);
+                    report.down = self.detector.confirmable_nodes(now);
                 }
             }
             for action in self.detector.decide(now, &self.observation) {
@@ -344,5 +344,5 @@ fn server_at_another_site_marks_no_worker_itself_but_does_not_keep_the_leader_fr
     assert_eq!(world.pass(60, &["worker"], Reachability::Unresolved), [""; 0]);
 
     let now = world.began + Duration::from_secs(world.second);
-    assert_eq!(world.detector.confirmed_down(now), BTreeSet::from(["worker".to_owned()]));
+    assert_eq!(world.detector.confirmable_nodes(now), BTreeSet::from(["worker".to_owned()]));
 }

@@ -101,24 +101,32 @@ impl<'a> VolumeRestore<'a> {
     fn check_instant(&self, all: &[(&Volume, SelectedData)]) -> Result<()> {
         let is_copy = |data: &&Candidate| data.generation().is_some();
         let Some(own) = all[0].1.candidate().filter(is_copy) else { return Ok(()) };
-        let mut others =
-            all[1..].iter().filter_map(|it| Some((it.0, it.1.candidate().filter(is_copy)?)));
-        // The preview of `undelete` has said which claim is older, and the operator has agreed.
-        let is_announced = |data: &Candidate| {
-            !self.command.only.is_empty()
-                && (choice::is_last_copy(self.state, own) || choice::is_last_copy(self.state, data))
+
+        let mut others = all[1..]
+            .iter()
+            .filter_map(|(volume, data)| Some((volume, data.candidate().filter(is_copy)?)));
+        let Some((other, its)) = others.find(|(_, copy)| !self.may_combine(own, copy)) else {
+            return Ok(());
         };
-        let fits =
-            |it: &Candidate| choice::are_of_one_instant(self.state, own, it) || is_announced(it);
-        let Some((other, its)) = others.find(|it| !fits(it.1)) else { return Ok(()) };
+
         let mut common = choice::of_volume(self.state, &own.volume);
         common.retain(|it| is_copy(&it) && it.obstacle.is_none() && self.has_partners(it));
         let Some(common) = common.into_iter().max_by_key(|it| it.time) else { return Ok(()) };
+
         let message = format!(
             "it has {own}, but {} of the same app has {its}, which is of another instant; --alone restores one claim",
             other.claim
         );
         Err(self.offer(message, None, &[common]))
+    }
+
+    /// Returns whether two volumes of an app may be restored from these generations.
+    fn may_combine(&self, own: &Candidate, other: &Candidate) -> bool {
+        let has_last_copy =
+            choice::is_last_copy(self.state, own) || choice::is_last_copy(self.state, other);
+        // The preview of `undelete` has said which claim is older, and the operator has agreed.
+        let is_announced = !self.command.only.is_empty() && has_last_copy;
+        choice::are_of_one_instant(self.state, own, other) || is_announced
     }
 
     /// Returns the data for this volume alone.
