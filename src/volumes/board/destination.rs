@@ -111,7 +111,8 @@ impl Destination {
             .map_err(|error| refusal(&format!("cannot find its parent: {error}")))?;
         let path = parent.join(name);
         let volumes: Vec<_> = volumes.filter(|volume| volume.path.is_absolute()).collect();
-        let by_name = volumes.iter().copied().find(|volume| absolute.starts_with(&volume.path));
+        let contains_it = |top: &Path| path.starts_with(top) || absolute.starts_with(top);
+        let by_name = volumes.iter().copied().find(|volume| contains_it(&volume.path));
         if let Some(volume) = by_name.or_else(|| volume_containing(&path, &volumes)) {
             return Err(refusal(&format!("the pods of {} can change it", volume.claim)));
         }
